@@ -38,7 +38,8 @@ struct ManualCommands<'a> {
     unblock: &'a str,
 }
 
-/// Runs `command` over SSH on the lab's gateway, or in a local shell if `lab` is `None`.
+/// Runs `command` over SSH on the gateway of the virtual test network `lab`, or in a local shell if `lab` is
+/// `None`.
 fn run_shell_command(lab: Option<&Lab>, command: &str) {
     let Some(lab) = lab else {
         let mut sh = Command::new("sh");

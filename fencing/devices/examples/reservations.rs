@@ -34,8 +34,10 @@ fn parse_incarnation(host: &str, number: &str) -> Incarnation {
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [lun, host, local_number] = arguments.as_slice() else { panic!("usage: reservations LUN HOST LIFE") };
-    let local = parse_incarnation(host, local_number);
+    let [lun, host, incarnation_number] = arguments.as_slice() else {
+        panic!("usage: reservations LUN HOST LIFE")
+    };
+    let local = parse_incarnation(host, incarnation_number);
     let mut devices: BTreeMap<HostId, ScsiDriver<KernelFabric>> = BTreeMap::new();
     for line in std::io::stdin().lines() {
         let line = line.unwrap();
@@ -51,8 +53,8 @@ async fn main() {
             }
             _ => panic!("{line}"),
         };
-        // Like the agent, keep one driver for each host, because a driver remembers the NVMe Host Identifiers
-        // of its host.
+        // Keep one driver for each target host, as Palisade's agent does, because a driver remembers the NVMe
+        // Host Identifiers that its target has used.
         let device = devices.entry(target.host).or_insert_with(|| {
             let config = ScsiConfig::new(reservations(std::slice::from_ref(lun)), CLUSTER, target.host);
             ScsiDriver::new(

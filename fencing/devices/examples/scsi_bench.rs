@@ -5,9 +5,9 @@
 //!
 //! `scsi_bench key` prints the key that the host to be fenced must have registered.
 //!
-//! `scsi_bench naa.LUN` registers the local host and fences the other one. It prints two durations in
-//! milliseconds. The first starts at the off command, as for an agent that is already running. The second
-//! starts when the program starts.
+//! `scsi_bench naa.LUN` registers the local host and fences the other one. The program prints two durations
+//! in milliseconds. The first is measured from the off command, and is the time that an already running agent
+//! would need. The second is measured from the start of the program.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a benchmark may stop at an unexpected result")]
 
 #[path = "../tests/peers/configured.rs"]

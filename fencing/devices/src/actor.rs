@@ -17,7 +17,7 @@ use crate::{FenceDriver, Warrant};
 /// The number of commands that can be queued for one device. A fence issues one command at a time, and the
 /// remaining slots are for an operator's commands.
 const QUEUE_LEN: usize = 4;
-/// The largest factor by which refused logins stretch the interval between path checks. Checks back off
+/// The largest factor by which the interval between path checks grows after refused logins. Checks back off
 /// because a server's management controller (BMC) locks an account after repeated failed logins.
 const MAX_LOGIN_BACKOFF_FACTOR: u32 = 8;
 /// The longest interval between checks after a failed check, so that a repair is noticed quickly.
@@ -90,7 +90,8 @@ pub fn spawn<D: FenceDriver + 'static>(driver: D, schedule: Option<PathCheckSche
 }
 
 impl DeviceHandle {
-    /// Executes `command`, subject to the deadlines in `warrant`. Dropping the future cancels the command.
+    /// Executes `command`. The `warrant` holds the command's deadline, and the time-limited permission to
+    /// fence. Dropping the future cancels the command.
     ///
     /// # Errors
     /// Returns [`DeviceError::NoAnswer`] if the deadline passes while the command is queued,

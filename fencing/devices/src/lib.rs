@@ -57,7 +57,8 @@ const MAX_PATH_CHECK_EXTENSIONS: u32 = 3;
 
 /// The driver for one device, which can fence one host.
 pub trait FenceDriver: Send {
-    /// Executes `command`, and returns by the deadline in `warrant` even if the device does not answer.
+    /// Executes `command`. The `warrant` holds the command's deadline, and the time-limited permission to
+    /// fence. The future completes by that deadline even if the device does not answer.
     ///
     /// SAFE-2: the driver calls [`Warrant::permit_send`] immediately before each transmission of an off or on
     /// command, and fails with [`DeviceError::Cancelled`] if permission is denied.

@@ -52,8 +52,8 @@ impl DeviceSettings for palisade_config::Plug {
     }
 
     fn open_driver(config: PlugConfig, _: Option<FenceSender>) -> PlugDriver {
-        // With `SetOption128 0`, Tasmota guards against cross-site requests by answering only those whose
-        // `Referer` header points to the plug itself.
+        // With `SetOption128 0`, Tasmota answers a request only if its `Referer` header points to the plug
+        // itself. This is meant to prevent cross-site requests.
         let options = HttpOptions {
             sends_referer: config.settings.model == PlugModel::Tasmota,
             ..HttpOptions::default()

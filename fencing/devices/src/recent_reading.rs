@@ -1,5 +1,5 @@
-//! Briefly caches a driver's last reading, so that a power command that follows immediately does not have to
-//! query the device again.
+//! Briefly caches the power state that a driver has last read from its device (the *reading*), so that a
+//! power command that follows immediately does not have to query the device again.
 //!
 //! SAFE-4: a cached reading is used by at most one power command, and is never reported as the result of a
 //! read command. Every [`palisade_ladder::DeviceCommand::Read`] queries the device.

@@ -70,8 +70,8 @@ pub struct BmcDescription {
 
 impl SurveyTranscript {
     fn from_answers(answers: SurveyAnswers) -> Self {
-        let undescribed = Self { description: BmcDescription::default(), answers };
-        Self { description: undescribed.replay(), ..undescribed }
+        let transcript = Self { description: BmcDescription::default(), answers };
+        Self { description: transcript.replay(), ..transcript }
     }
 
     /// Interprets the recorded responses with the current version of the driver.

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_check_before_a_transmission_counts_as_a_use() {
+    fn only_check_before_send_marks_the_send_deadline_as_used() {
         let send_deadline = SendDeadline::new(u64::MAX, || 0);
         let mut warrant = Warrant::from(Instant::now() + std::time::Duration::from_secs(60));
         warrant.send_deadline = Some(send_deadline.clone());

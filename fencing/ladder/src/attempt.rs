@@ -8,9 +8,9 @@
 //! 2. Send the order to switch.
 //! 3. Read the device back until it reports the target state, or the time is up.
 //!
-//! A try that fails is repeated, up to the device's `max_tries` in each *run*, which is one pass of the fence
-//! through all devices of the host. Every command carries an *attempt number*, so that a late answer to an
-//! earlier command is ignored.
+//! A *fence* cuts a host off by switching its devices, and a *run* is one pass of the fence through these
+//! devices. In each run, a device gets up to `max_tries` tries. Every command carries an *attempt number*, so
+//! that a late answer to an earlier command is ignored.
 //!
 //! This file chooses the next command and its deadline. The `answers` module evaluates the answers.
 
@@ -27,15 +27,15 @@ use crate::{
     DeviceCommand, DeviceError, DeviceId, DeviceReading, DeviceResponse, FenceStartMode, PlannedDevice,
 };
 
-/// How long the optional reading before a switch-off may delay the order.
+/// The timeout for the optional reading that precedes an order to switch off.
 pub const FIRST_READING_TIMEOUT: Duration = Duration::ms(500);
 /// The first pause between two read-backs. The pause then doubles, because devices need anything from 10 ms
 /// to several seconds to switch.
 pub const FIRST_READ_BACK_PAUSE: Duration = Duration::ms(5);
 /// The longest pause between two read-backs.
 pub const MAX_READ_BACK_PAUSE: Duration = Duration::ms(1000);
-/// The longest pause while a host is being powered off. This is short, because the failover waits for the
-/// next reading.
+/// The longest pause between two read-backs while a host is being powered off. The pause is short, because
+/// the failover cannot begin until a read-back shows that the host is off.
 pub const MAX_POWER_OFF_READ_BACK_PAUSE: Duration = Duration::ms(100);
 /// The longest time for which a power device is assumed to report `off` falsely while its host is still
 /// running.
@@ -200,7 +200,8 @@ pub(crate) enum AttemptState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum AttemptEvent {
     /// The order was held back, because [`FenceStartMode::OnlyIfOff`] applies and the device does not read
-    /// `off`.
+    /// `off`. The cluster uses that mode, for example, when it has reached its limit on fences (the
+    /// *budget*).
     WithheldByBudget {
         reading: DeviceReading,
     },
@@ -237,13 +238,13 @@ pub(crate) struct DeviceAttempt {
     /// Whether the device answered the reading just before the current order.
     #[serde(default, rename = "is_there")]
     has_just_answered: bool,
-    /// The start of the current unbroken series of `off` readings, and how long the series has to last.
-    #[serde(default)]
-    off_since: Option<(Time, Duration)>,
-    /// The attempt number of the last order that got no answer and may have switched the device. This is kept
-    /// apart from `has_switched`, because the driver may still report that it never sent the order.
-    #[serde(default)]
-    unanswered_switch: Option<u32>,
+    /// When the current streak of consecutive `off` readings began, and how long the streak has to last.
+    #[serde(default, rename = "off_since")]
+    off_streak: Option<(Time, Duration)>,
+    /// The attempt number of the last order that got no answer and may have switched the device. Such an
+    /// order does not set `has_switched`, because the driver may still report that it never sent the order.
+    #[serde(default, rename = "unanswered_switch")]
+    unanswered_order: Option<u32>,
 }
 
 impl DeviceAttempt {
@@ -266,8 +267,8 @@ impl DeviceAttempt {
             settles_at: Time(0),
             must_read_first: false,
             has_just_answered: false,
-            off_since: None,
-            unanswered_switch: None,
+            off_streak: None,
+            unanswered_order: None,
         }
     }
 
@@ -301,7 +302,7 @@ impl DeviceAttempt {
             self.state =
                 AttemptState::InProgress { step: self.first_step(), dispatch: CommandDispatch::Due(now) };
             self.failed_tries = 0;
-            self.off_since = None;
+            self.off_streak = None;
             self.run_deadline = run_deadline;
         }
     }
@@ -309,7 +310,7 @@ impl DeviceAttempt {
     /// Gives up on the device for the rest of this run.
     pub(crate) fn stop(&mut self, now: Time) {
         if let AttemptState::InProgress { step, dispatch } = self.state {
-            self.record_unanswered_switch(step, dispatch, now);
+            self.record_unanswered_order(step, dispatch, now);
             self.state = AttemptState::Failed(AttemptFailure::Stopped);
         }
     }
@@ -342,7 +343,7 @@ impl DeviceAttempt {
             AttemptState::InProgress { step: AttemptStep::Switch, dispatch: CommandDispatch::Sent { .. } }
         );
         self.has_switched
-            || self.unanswered_switch.is_some()
+            || self.unanswered_order.is_some()
             || (is_order_in_flight && self.last_reading != Some(self.goal.target_reading()))
     }
 
@@ -400,9 +401,9 @@ impl DeviceAttempt {
         match step {
             AttemptStep::ReadBeforeSwitch if order_depends_on_reading => self.reading_timeout(),
             AttemptStep::ReadBeforeSwitch => FIRST_READING_TIMEOUT.min(self.device.answer_timeout),
-            // Some devices answer an order only after they have switched, so allow the full switching time.
-            // Other devices get the shorter timeout unless they have just answered, because they may be
-            // unreachable.
+            // Some devices answer an order only after they have switched. Allow the full switching time if
+            // the device is known to work that way, or has just shown that it is reachable. Any other device
+            // gets the shorter timeout, so that an unreachable device fails quickly.
             AttemptStep::Switch if self.has_just_answered || self.device.verifies_own_commands => {
                 self.switch_timeout()
             }
@@ -468,7 +469,7 @@ impl DeviceAttempt {
 
     /// Records that the order in flight, if there is one, may still take effect although no answer has
     /// arrived.
-    fn record_unanswered_switch(&mut self, step: AttemptStep, dispatch: CommandDispatch, now: Time) {
+    fn record_unanswered_order(&mut self, step: AttemptStep, dispatch: CommandDispatch, now: Time) {
         if step != AttemptStep::Switch || !matches!(dispatch, CommandDispatch::Sent { .. }) {
             return;
         }
@@ -478,18 +479,18 @@ impl DeviceAttempt {
         if self.last_reading != Some(self.goal.target_reading()) {
             // Only the latest unanswered order is tracked, so an earlier one is assumed to have switched the
             // device.
-            self.has_switched |= self.unanswered_switch.is_some();
-            self.unanswered_switch = Some(self.attempt);
+            self.has_switched |= self.unanswered_order.is_some();
+            self.unanswered_order = Some(self.attempt);
         }
     }
 
     /// Records that the driver never sent the order of `attempt`. The driver may find that out only at the
     /// deadline, after the order has been counted as unanswered.
-    pub(crate) fn forget_unsent_switch(&mut self, attempt: u32) {
-        if self.unanswered_switch == Some(attempt)
+    pub(crate) fn forget_unsent_order(&mut self, attempt: u32) {
+        if self.unanswered_order == Some(attempt)
             && !mutant::is_active(Mutant::ChargeUnsentOrderToFenceBudget)
         {
-            self.unanswered_switch = None;
+            self.unanswered_order = None;
         }
     }
 }

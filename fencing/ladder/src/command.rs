@@ -57,7 +57,8 @@ pub enum DeviceReading {
     Unknown,
 }
 
-/// The result of a successful check of the connection to a fence device.
+/// The result of a successful check of a *fence path*, which is this host's connection and login to a fence
+/// device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifiedFencePath {
     /// The identity that the device reports. For IPMI, this is the GUID as 32 lower-case hexadecimal digits

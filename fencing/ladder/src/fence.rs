@@ -38,8 +38,9 @@ pub enum FenceOutcome {
         device: DeviceId,
     },
     /// SAFE-8: the order was held back, because the victim may be running and
-    /// [`crate::FenceStartMode::OnlyIfOff`] applies. The fence keeps reading the device, and reports this
-    /// again only when the reading changes.
+    /// [`crate::FenceStartMode::OnlyIfOff`] applies. The cluster uses that mode, for example, when it has
+    /// reached its limit on fences (the *budget*). The fence keeps reading the device, and reports this again
+    /// only when the reading changes.
     WithheldByBudget {
         /// The device that was read.
         device: DeviceId,
@@ -110,7 +111,7 @@ enum Phase {
     Proven,
     /// The devices are being switched on again.
     Restoring,
-    /// Switching on has succeeded or failed for each device.
+    /// Every device has either been switched on again, or has failed to switch on.
     Done,
 }
 
@@ -124,9 +125,9 @@ pub struct Fence {
     /// The pause that will follow the next failed run.
     #[serde(rename = "rest")]
     run_pause: Duration,
-    /// The state of switching off each device in the plan.
+    /// The attempts to switch the devices off, grouped by level as in the plan.
     levels: Vec<Vec<DeviceAttempt>>,
-    /// The state of switching devices on again.
+    /// The attempts to switch the devices on again.
     restoring: Vec<DeviceAttempt>,
     /// The outcomes that the caller has not collected yet. The caller collects them after each input, so the
     /// queue is empty whenever the fence is serialised.
@@ -134,7 +135,7 @@ pub struct Fence {
     outcomes: VecDeque<FenceOutcome>,
 }
 
-/// The commands of an abandoned fence that may still take effect.
+/// Describes which commands of an abandoned fence may still take effect, and until when.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use = "cancel the orders that have been sent and not answered"]
 pub struct AbandonedFence {
@@ -202,8 +203,8 @@ impl Fence {
 
     /// Returns the next command that is due. Call this until it returns `None`.
     ///
-    /// Before sending an order, the caller must record it in the journal (SAFE-5) and check its quorum
-    /// (SAFE-2). If either fails, the caller calls [`Fence::withdraw`] instead.
+    /// Before sending an order, the caller must record the order in the journal (SAFE-5), and check that the
+    /// local host still has a quorum (SAFE-2). If either fails, the caller calls [`Fence::withdraw`] instead.
     pub fn poll_order(&mut self, now: Time) -> Option<LadderOrder> {
         self.handle_time(now);
         self.active_attempts().iter_mut().find_map(|attempt| attempt.poll_order(now))
@@ -231,7 +232,7 @@ impl Fence {
             for device_attempt in
                 self.levels.iter_mut().flatten().filter(|device_attempt| device_attempt.id() == device)
             {
-                device_attempt.forget_unsent_switch(attempt);
+                device_attempt.forget_unsent_order(attempt);
             }
         }
         let Some(device_attempt) =
@@ -252,12 +253,12 @@ impl Fence {
         {
             self.begin_run(now);
         }
-        let overdue: Vec<(DeviceId, AttemptEvent)> = self
+        let timeout_events: Vec<(DeviceId, AttemptEvent)> = self
             .active_attempts()
             .iter_mut()
             .filter_map(|attempt| attempt.handle_time(now).map(|event| (attempt.id(), event)))
             .collect();
-        for (device, event) in overdue {
+        for (device, event) in timeout_events {
             self.report_event(device, event);
         }
         self.advance(now);
@@ -311,8 +312,8 @@ impl Fence {
             self.levels.iter().flatten().filter(|off_attempt| off_attempt.attempt_number() > 0);
         self.restoring = used_attempts
             .filter_map(|off_attempt| {
-                let planned = self.plan.levels.iter().flat_map(|level| &level.devices);
-                let device = planned.copied().find(|device| device.id == off_attempt.id())?;
+                let planned_devices = self.plan.levels.iter().flat_map(|level| &level.devices);
+                let device = planned_devices.copied().find(|device| device.id == off_attempt.id())?;
                 Some(DeviceAttempt::new(
                     device,
                     SwitchGoal::On,

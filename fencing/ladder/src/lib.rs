@@ -8,6 +8,8 @@
 //!
 //! The crate does no I/O and reads no clock. The caller sends the commands, and passes in the answers and the
 //! time.
+//!
+//! Tags that begin with `SAFE` refer to the safety rules in `agent/ARCHITECTURE.md`.
 #![forbid(unsafe_code)]
 
 pub mod attempt;

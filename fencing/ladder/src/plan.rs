@@ -2,7 +2,8 @@
 //!
 //! A [`FencePlan`] is a list of *levels*. The devices of a level act together, and the levels are tried one
 //! after another. One pass through all levels is a *run*. An *order* is a command that switches a device. The
-//! caller builds a plan from the configuration, and [`crate::Fence`] executes it.
+//! fence has a *proof* that the host is cut off once all devices of one level report `off`. The caller builds
+//! a plan from the configuration, and [`crate::Fence`] executes it.
 
 use core::fmt;
 
@@ -59,7 +60,7 @@ pub struct FencePlan {
     pub levels: Vec<FenceLevel>,
     /// Whether a device is read before it is switched off.
     pub start_mode: FenceStartMode,
-    /// Whether the devices are switched on again after the proof.
+    /// Whether the devices are switched on again after the fence has succeeded.
     pub after_off: AfterFence,
     /// The time limit for one run. A run that fails is repeated after a pause.
     pub order_deadline: Duration,
@@ -109,12 +110,13 @@ pub struct PlannedDevice {
     /// network, which has to switch within `answer_timeout`.
     #[serde(default)]
     pub power_timeout: Duration,
-    /// Whether the device answers an order only after it has read back the new state itself, as fence agents
-    /// do.
+    /// Whether the device answers an order only after it has read back the new state itself, as the
+    /// ClusterLabs fence agents do.
     #[serde(default)]
     pub verifies_own_commands: bool,
     /// Whether the device has already reported `off` after the host stopped responding and before this fence
-    /// began. If so, another `off` is not a transient error.
+    /// began. If so, an `off` during the fence confirms that earlier reading, and is not suspected of being a
+    /// glitch.
     #[serde(default)]
     pub read_off_before_fence: bool,
     /// How long the device must keep reporting `off` before the host counts as off. A power supply can ride
@@ -152,8 +154,8 @@ pub enum FenceStartMode {
     /// Reads the device for up to [`crate::attempt::FIRST_READING_TIMEOUT`], and then sends the order in any
     /// case. A host that already reads `off` costs no budget (SAFE-8).
     ReadFirst,
-    /// Sends the order only if the device already reads `off`. This is used when the budget is spent
-    /// (SAFE-8), and while a lost host is still given time to return (`fence_delay`).
+    /// Sends the order only if the device already reads `off`. This is used when the budget is exhausted
+    /// (SAFE-8), and during the `fence_delay`, in which an unresponsive host may still recover.
     OnlyIfOff,
     /// Sends the order only after the device has answered a reading, however slowly. This is for a fence that
     /// is not urgent.

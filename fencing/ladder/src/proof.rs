@@ -2,7 +2,7 @@
 //!
 //! A workload may start on another host only when its previous host is certainly dead or isolated. A
 //! [`FenceProof`] represents that certainty for one *incarnation*, which is the period from a host joining
-//! the cluster until it reboots or leaves.
+//! the cluster until it reboots or leaves. That incarnation is called the *victim*.
 //!
 //! Each constructor requires a specific kind of evidence, and none accepts elapsed time alone. A proof cannot
 //! be cloned or deserialised, so recovery code that takes one by value knows that it came from such a
@@ -81,7 +81,7 @@ impl fmt::Display for ProofKind {
 pub struct OffReading {
     /// The device that was read.
     pub device: DeviceId,
-    /// The attempt number that the order and the reading share.
+    /// The sequence number of the attempt to which both the order and the reading belong.
     pub attempt: u32,
     /// Whether the device answered the order with "already off" instead of acknowledging it.
     pub already_off: bool,
@@ -126,7 +126,7 @@ pub enum ProofEvidence {
     WatchdogExpired {
         /// How long this host has continuously had a quorum that excludes the victim.
         silent_for: Duration,
-        /// The time within which the victim had announced that its watchdog would reset it.
+        /// The longest time that the victim's watchdog takes to reset it, as announced by the victim.
         bound: Duration,
     },
     /// An operator's confirmation.
@@ -178,10 +178,11 @@ impl FenceProof {
         Some(Self { victim, kind: ProofKind::NewIncarnation, proven_at, evidence })
     }
 
-    /// Creates the proof for a victim that this host's quorum has continuously excluded for `silent_for`.
+    /// Creates the proof for a victim that its watchdog must have reset. `silent_for` is how long this host
+    /// has continuously had a quorum without the victim.
     ///
-    /// Returns `None` if that is shorter than the victim's watchdog `bound`, or if the bound is zero, which
-    /// means that no watchdog is armed.
+    /// `bound` is the longest time that the victim's watchdog takes to reset it, or zero if no watchdog is
+    /// armed. Returns `None` if `bound` is zero, or if `silent_for` is shorter than `bound`.
     pub fn from_watchdog_expiry(
         victim: Incarnation,
         silent_for: Duration,
@@ -366,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watchdog_proves_nothing_before_its_bound_or_without_one() {
+    fn a_watchdog_proof_requires_an_armed_watchdog_and_enough_silence() {
         let proof = |silent, bound| {
             FenceProof::from_watchdog_expiry(
                 incarnation(1, 1),

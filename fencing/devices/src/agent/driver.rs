@@ -41,8 +41,9 @@ impl FenceDriver for FenceAgentDriver {
                 .run_until_deadline(address_lock.run_command(self.execute(command, &warrant)))
                 .await;
         }
-        // The timeout of a check starts when it gets the lock, because checks for other hosts that share the
-        // device may be queued first. If a command interrupts the check, the check starts over.
+        // `VerifyPath` is the periodic check of the device. The check's timeout starts only once it holds the
+        // lock, because checks for other hosts that share the device may be queued ahead of it. If another
+        // command interrupts the check, the check starts over.
         let timeout = warrant.deadline.saturating_duration_since(Instant::now());
         loop {
             let _guard = address_lock.lock_for_check().await;

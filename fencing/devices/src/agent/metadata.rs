@@ -72,13 +72,13 @@ mod tests {
     #[test]
     fn survives_deep_nesting_and_entity_expansion() {
         // The deepest nesting that fits into the output limit must not overflow the stack.
-        let deep = format!("<resource-agent>{}</resource-agent>", "<a>".repeat(80_000));
-        assert!(FenceAgentMetadata::parse(&deep).is_err());
+        let nested_xml = format!("<resource-agent>{}</resource-agent>", "<a>".repeat(80_000));
+        assert!(FenceAgentMetadata::parse(&nested_xml).is_err());
         let open = "<a>".repeat(35_000);
         let close = "</a>".repeat(35_000);
-        let deep = format!("<resource-agent>{open}<action name=\"off\"/>{close}</resource-agent>");
+        let nested_xml = format!("<resource-agent>{open}<action name=\"off\"/>{close}</resource-agent>");
         assert_eq!(
-            FenceAgentMetadata::parse(&deep).map(|metadata| metadata.missing_action()),
+            FenceAgentMetadata::parse(&nested_xml).map(|metadata| metadata.missing_action()),
             Ok(Some("on"))
         );
         let mut bomb = "<!DOCTYPE r [<!ENTITY e0 \"lol\">".to_owned();

@@ -22,7 +22,7 @@ use crate::{FenceDriver, Warrant, tcp};
 /// The maximum size of a response, which is enough for a backend with several thousand servers.
 const MAX_RESPONSE_BYTES: u64 = 1024 * 1024;
 
-/// The delay before a reading of off is confirmed by a second reading.
+/// The delay between a first `Off` reading and the second reading that confirms it.
 ///
 /// HAProxy's counters briefly omit a session between assigning it to a server and starting to connect, so a
 /// single reading could miss that session. On HAProxy 2.6 the gap lasts about 0.1 ms. The rest of the delay
@@ -68,8 +68,9 @@ impl HaProxyDriver {
             }
             DeviceCommand::Off if reading == DeviceReading::Off => Ok(DeviceResponse::AlreadyInState),
             DeviceCommand::On if reading == DeviceReading::On => Ok(DeviceResponse::AlreadyInState),
-            // Both commands go in one request, so that a loss of quorum between them cannot leave the work
-            // half done. Maintenance comes first, so that no new session replaces the closed ones.
+            // Send both HAProxy commands in one request. With two requests, this host could lose its quorum
+            // after the first, and could then no longer close the sessions. Maintenance comes first, so that
+            // no new session replaces the closed ones.
             DeviceCommand::Off => {
                 let commands = format!("set server {name} state maint;shutdown sessions server {name}");
                 self.change_state(&commands, warrant).await

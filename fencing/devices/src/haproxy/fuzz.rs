@@ -13,7 +13,8 @@ pub fn haproxy_reply(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let (state, stat) = text.split_once("\n\n").unwrap_or((&text, ""));
     if let Ok(sessions) = parse_session_count(stat, "web", "b") {
-        // The count is the sum of two columns, so only the value 0 has to appear literally in the input.
+        // The count is the sum of two columns, so it need not appear in the input. However, a sum of 0
+        // requires that both columns contain 0.
         assert!(
             sessions != 0 || stat.contains('0'),
             "the number of sessions is 0, but the answer of HAProxy contains no 0"

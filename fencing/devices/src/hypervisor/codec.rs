@@ -81,8 +81,8 @@ pub(super) fn state_from_qmp(status_reply: &Value, migrate_reply: &Value) -> VmS
     let [run_state, migration_status] =
         [status_reply, migrate_reply].map(|reply| string_or_empty(reply, "status"));
 
-    // A completed migration counts too, even if this QEMU was the destination. The monitor cannot tell
-    // whether the guest still exists on the source.
+    // The state is unknown after a completed migration too, even if this QEMU was the destination, because
+    // the monitor cannot tell whether the guest still exists on the source.
     let may_exist_elsewhere = !matches!(migration_status, "" | "none" | "failed" | "cancelled");
     if may_exist_elsewhere {
         return VmState::Unknown(format!("{run_state}, migration {migration_status}"));
@@ -91,8 +91,8 @@ pub(super) fn state_from_qmp(status_reply: &Value, migrate_reply: &Value) -> VmS
     match run_state {
         "running" => VmState::Running,
         // In `prelaunch`, the VM has not started yet or was reset while stopped, so `cont` would boot it from
-        // scratch. This driver powers a VM off by putting it into that state. In `shutdown`, the guest has
-        // powered off, and QEMU refuses `cont` until a reset.
+        // scratch. The fence driver powers a VM off by putting it into that state. In `shutdown`, the guest
+        // has powered off, and QEMU refuses `cont` until a reset.
         "prelaunch" | "shutdown" => VmState::Off,
         "paused" | "suspended" | "io-error" | "guest-panicked" | "watchdog" | "debug" | "internal-error" => {
             VmState::Paused(run_state.to_owned())

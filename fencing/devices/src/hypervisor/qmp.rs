@@ -105,7 +105,7 @@ impl QmpMonitor {
         warrant: &Warrant,
     ) -> Result<(), DeviceError> {
         let requests = commands.map(|command| self.encode_request(command, "{}"));
-        // SAFE-2: check the warrant immediately before the write.
+        // SAFE-2: check immediately before the write that this host still has the right to fence.
         warrant.check_before_send()?;
         let batch: Vec<u8> = requests.iter().flat_map(|(_, bytes)| bytes).copied().collect();
         // Once the write has begun, the commands may take effect whatever error follows.

@@ -74,7 +74,7 @@ pub struct IpmiDriver {
     unverified_session: Option<IpmiSession>,
     /// The number of logins and session verifications that have succeeded.
     completed_steps: u64,
-    pending: Option<PendingPowerCommand>,
+    pending_command: Option<PendingPowerCommand>,
     recent_reading: RecentReading<DeviceReading>,
     login_latency: LoginLatency,
     /// The priority for logins during the current command.
@@ -82,6 +82,7 @@ pub struct IpmiDriver {
     /// Whether a session was abandoned during the current command. The BMC may only have been slow, so the
     /// next session uses a longer timeout.
     has_abandoned_session: bool,
+    /// The problems observed during the current command, which are reported if the command times out.
     diagnosis: IpmiTimeoutDiagnosis,
 }
 
@@ -90,7 +91,7 @@ struct PendingPowerCommand {
     control: ChassisControl,
     transmissions: Transmissions,
     /// Whether a session that carried the command was lost without the BMC confirming that it is closed.
-    session_lost: bool,
+    was_session_lost: bool,
 }
 
 impl FenceDriver for IpmiDriver {
@@ -133,7 +134,7 @@ impl IpmiDriver {
             session: None,
             unverified_session: None,
             completed_steps: 0,
-            pending: None,
+            pending_command: None,
             recent_reading: RecentReading::empty(),
             login_latency: LoginLatency::default(),
             login_priority: LoginPriority::SaveSessionSlots,
@@ -201,24 +202,28 @@ impl IpmiDriver {
         // SAFE-2: do not even log in for a power command that this host may no longer send.
         warrant.check_before_login()?;
         // An earlier command that has no transmission in flight cannot take effect.
-        self.pending.take_if(|pending| pending.transmissions.in_flight == 0);
-        if self.pending.as_ref().is_some_and(|pending| pending.control != control) {
+        self.pending_command.take_if(|pending_command| pending_command.transmissions.in_flight == 0);
+        if self.pending_command.as_ref().is_some_and(|pending_command| pending_command.control != control) {
             self.wait_out_pending_command().await?;
         }
-        if let Some(pending) = &mut self.pending {
-            pending.transmissions.remaining = MAX_POWER_COMMAND_TRANSMISSIONS;
+        if let Some(pending_command) = &mut self.pending_command {
+            pending_command.transmissions.remaining = MAX_POWER_COMMAND_TRANSMISSIONS;
         }
         let response = self.send_until_answered(control, warrant).await?;
         // If the command was transmitted only once, the BMC has just answered that transmission, so no copy
         // can arrive late.
-        if self.pending.as_ref().is_some_and(|pending| pending.transmissions.in_flight <= 1) {
-            self.pending = None;
+        if self
+            .pending_command
+            .as_ref()
+            .is_some_and(|pending_command| pending_command.transmissions.in_flight <= 1)
+        {
+            self.pending_command = None;
         }
         self.interpret_power_response(control, recent_reading, response.completion).await
     }
 
     /// Sends a power command, and repeats it if the BMC is busy or the session is lost. Records every
-    /// transmission in `self.pending`.
+    /// transmission in `self.pending_command`.
     async fn send_until_answered(
         &mut self,
         control: ChassisControl,
@@ -233,12 +238,12 @@ impl IpmiDriver {
                 last_sent_at: Instant::now(),
                 remaining: MAX_POWER_COMMAND_TRANSMISSIONS,
             };
-            let pending = self.pending.get_or_insert(PendingPowerCommand {
+            let pending_command = self.pending_command.get_or_insert(PendingPowerCommand {
                 control,
                 transmissions,
-                session_lost: false,
+                was_session_lost: false,
             });
-            let transmissions = &mut pending.transmissions;
+            let transmissions = &mut pending_command.transmissions;
             match session.send_power_command(control, warrant, transmissions, &mut self.diagnosis).await {
                 Ok(response)
                     if BUSY_CODES.contains(&response.completion) && busy_retries < MAX_BUSY_RETRIES =>
@@ -294,23 +299,23 @@ impl IpmiDriver {
     /// BMC's confirmation that this session is closed is therefore enough. Otherwise, the driver waits for
     /// [`DATAGRAM_LIFETIME`], and then for a response in a new session.
     async fn wait_out_pending_command(&mut self) -> Result<(), DeviceError> {
-        let Some(pending) = &mut self.pending else { return Ok(()) };
-        let all_in_this_session = !pending.session_lost;
-        let datagrams_expire_at = pending.transmissions.last_sent_at + DATAGRAM_LIFETIME;
-        // Mark the session as lost before closing it. If this future is dropped during `close`, the session
-        // is gone but the BMC has not confirmed that.
-        pending.session_lost = true;
+        let Some(pending_command) = &mut self.pending_command else { return Ok(()) };
+        let used_only_current_session = !pending_command.was_session_lost;
+        let datagrams_expire_at = pending_command.transmissions.last_sent_at + DATAGRAM_LIFETIME;
+        // Mark the session as lost before closing it. If this future is dropped during `close`, the driver no
+        // longer has the session, but the BMC may still execute its requests.
+        pending_command.was_session_lost = true;
         if let Some(session) = self.session.take()
             && session.close(&mut self.diagnosis).await.is_ok()
-            && all_in_this_session
+            && used_only_current_session
         {
-            self.pending = None;
+            self.pending_command = None;
             return Ok(());
         }
         time::sleep_until(datagrams_expire_at).await;
         self.session = None;
         self.read_power().await?;
-        self.pending = None;
+        self.pending_command = None;
         Ok(())
     }
 
@@ -391,8 +396,8 @@ impl IpmiDriver {
             SessionLostError::Unreachable(error) => self.diagnosis.note_unreachable(error),
         }
         self.session = None;
-        if let Some(pending) = &mut self.pending {
-            pending.session_lost = true;
+        if let Some(pending_command) = &mut self.pending_command {
+            pending_command.was_session_lost = true;
         }
     }
 

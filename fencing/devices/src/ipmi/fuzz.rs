@@ -113,8 +113,8 @@ fn fuzz_login_response(suite: CipherSuite, bytes: &[u8]) {
     }
 }
 
-/// Returns the only valid RAKP message 2 for this login, without its header. The values are those of the
-/// tests in `rakp`.
+/// Returns the only valid message 2 of the key exchange (RAKP) for the login in [`fuzz_login_response`],
+/// without its header. The values are the same as in the tests of the `rakp` module.
 fn valid_message_2_body(suite: CipherSuite) -> Vec<u8> {
     let golden = match suite {
         CipherSuite::Suite3 => include_str!("golden/rakp_suite_3.hex"),

@@ -34,10 +34,11 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(6);
 /// means packet loss, so the delay is short. The delay doubles after every third handshake.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(200);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(1600);
-/// The initial delay before another handshake starts, if the BMC's speed is unknown. Each handshake would
-/// slow a slow BMC further, so the delay is long and doubles every time.
+/// The initial delay before another handshake starts, if the BMC's speed is unknown. The BMC may be
+/// overloaded, and each handshake would add to its load, so the delay is long and doubles every time.
 const UNKNOWN_LATENCY_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long to wait for a valid response after a denial, which is not authenticated and could be forged.
+/// How long to keep waiting for a valid response after the BMC has denied a login step. A denial is not
+/// authenticated, so it could be forged.
 const DENIAL_GRACE_PERIOD: Duration = Duration::from_millis(200);
 /// The login fails after this many authentication failures. A single failure can come from a damaged
 /// datagram, but many attempts would get the account locked.
@@ -145,7 +146,7 @@ pub(super) async fn login(
     let mut handshakes_started = 0u32;
     let mut next_handshake_at = Instant::now();
     let mut failures = FailureCounts::new();
-    let mut slowest_step = Duration::ZERO;
+    let mut max_step_latency = Duration::ZERO;
     let mut max_retransmissions = match priority {
         LoginPriority::Speed => 0,
         LoginPriority::SaveSessionSlots => MAX_STEP_RETRANSMISSIONS,
@@ -162,8 +163,8 @@ pub(super) async fn login(
                             // The BMC is slow, so cancel the other handshakes to reduce its load.
                             handshakes.retain(|(id, _)| *id == handshake_id);
                         }
-                        slowest_step = slowest_step.max(latency);
-                        known_latency.record(slowest_step);
+                        max_step_latency = max_step_latency.max(latency);
+                        known_latency.record(max_step_latency);
                         // Give this handshake time for its next step, including any retransmissions.
                         let delay_factor = if max_retransmissions == 0 { 1 } else { max_retransmissions + 2 };
                         let delay = known_latency.retry_delay(handshakes_started) * delay_factor;
@@ -191,7 +192,7 @@ pub(super) async fn login(
         };
         let failure = match result {
             Ok(session) => {
-                *known_latency = LoginLatency(Some(slowest_step));
+                *known_latency = LoginLatency(Some(max_step_latency));
                 return Ok(session);
             }
             Err(HandshakeError::Timeout) => continue,

@@ -30,7 +30,8 @@ impl BmcPing {
         let mut buffer = [0; MAX_DATAGRAM_LEN];
         loop {
             let Ok(len) = self.socket.recv(&mut buffer).await else {
-                // The BMC is unreachable. The session's socket gets the same error, and reports it.
+                // The BMC is unreachable. The session's socket gets the same error, so the session reports
+                // it.
                 return std::future::pending().await;
             };
             let datagram = buffer.get(..len).unwrap_or_default();

@@ -15,7 +15,8 @@
 //! A BMC that has restarted silently ignores its old sessions, which at first looks the same as a slow BMC.
 //! [`LivenessCheck`] distinguishes the two cases.
 //!
-//! All futures here can be dropped at any await point, because each number is reserved before it is sent.
+//! All futures here are cancel-safe. Sequence and request numbers are allocated before a packet is sent, so
+//! dropping a future never causes a number to be reused.
 
 use std::io;
 use std::net::SocketAddr;
@@ -170,8 +171,8 @@ pub(super) struct IpmiSession {
     /// request.
     may_be_lost: bool,
     last_response_at: Instant,
-    /// Whether to wait for [`SLOW_BMC_TIMEOUT`] before giving up. The driver sets this if it has just
-    /// abandoned another session, because the BMC may only be slow.
+    /// Whether to wait for [`SLOW_BMC_TIMEOUT`] before treating a silent session as lost. The driver sets
+    /// this if it has just abandoned another session, because the BMC may only be slow.
     pub(super) uses_longer_timeout: bool,
     /// The logical unit to which sensor requests are addressed.
     pub(super) sensor_lun: u8,
@@ -251,12 +252,12 @@ impl IpmiSession {
         diagnosis: &mut IpmiTimeoutDiagnosis,
     ) -> Result<BmcResponse, PowerCommandError> {
         let command = Message::from(control);
-        let command_number = self.allocate_request_number()?;
+        let command_request_number = self.allocate_request_number()?;
         let in_flight_before = transmissions.in_flight;
-        self.transmit_power_command(&command, command_number, warrant, transmissions).await?;
+        self.transmit_power_command(&command, command_request_number, warrant, transmissions).await?;
 
         let status_request = Message::from(GetChassisStatus);
-        let mut status_number = None;
+        let mut status_request_number = None;
         let mut retransmissions = 0u32;
         let mut liveness = LivenessCheck::default();
         let mut timeout = INITIAL_RETRY_TIMEOUT;
@@ -267,15 +268,17 @@ impl IpmiSession {
             let retry_at = Instant::now() + timeout;
             let mut status_was_answered = false;
             while let Some(response) = self.receive(&mut liveness, retry_at, diagnosis).await? {
-                if response.is_response_to(&command, command_number) {
+                if response.is_response_to(&command, command_request_number) {
                     self.finish_request(
-                        command_number,
+                        command_request_number,
                         transmissions.in_flight.saturating_sub(in_flight_before),
                     );
                     self.release_probe_number(&liveness);
                     return Ok(response);
                 }
-                if status_number.is_some_and(|number| response.is_response_to(&status_request, number)) {
+                if status_request_number
+                    .is_some_and(|number| response.is_response_to(&status_request, number))
+                {
                     status_was_answered = true;
                     break;
                 }
@@ -283,11 +286,11 @@ impl IpmiSession {
             if status_was_answered {
                 // The status request was queued after the power command, so the command is not waiting in the
                 // BMC. Either the command or its response was lost.
-                status_number = None;
+                status_request_number = None;
                 self.release_probe_number(&liveness);
                 liveness = LivenessCheck::default();
                 self.may_be_lost = false;
-                self.transmit_power_command(&command, command_number, warrant, transmissions).await?;
+                self.transmit_power_command(&command, command_request_number, warrant, transmissions).await?;
                 // Back off. If the command seems to be lost repeatedly, the more likely cause is a slow BMC
                 // that answers out of order.
                 timeout =
@@ -296,11 +299,11 @@ impl IpmiSession {
                 continue;
             }
             self.may_be_lost = true;
-            let number = match status_number {
+            let number = match status_request_number {
                 Some(number) => number,
                 None => self.allocate_request_number()?,
             };
-            status_number = Some(number);
+            status_request_number = Some(number);
             self.send(&status_request, number).await?;
             timeout = (timeout * 2).min(MAX_RETRY_TIMEOUT);
         }

@@ -9,13 +9,15 @@ use palisade_os::time::duration_ms;
 use super::login::LoginStep;
 use super::rmcp::DiscardReason;
 
-/// If this many logins get no response to the user name, packet loss is an unlikely explanation.
+/// The number of logins that must go unanswered after the user name was sent, before the error suggests a
+/// wrong user name. Fewer unanswered logins could be caused by packet loss.
 const MIN_UNANSWERED_USER_NAMES: u32 = 3;
 
 /// The problems that were observed during one command.
 #[derive(Debug, Default)]
 pub(super) struct IpmiTimeoutDiagnosis {
     invalid_packets: u32,
+    /// The reason why the last invalid packet was discarded.
     last_problem: &'static str,
     /// The number of logins that have reached the step that sends the user name.
     user_names_sent: u32,

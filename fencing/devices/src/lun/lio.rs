@@ -15,7 +15,8 @@ use palisade_ladder::DeviceReading;
 
 const TARGETS_DIR: &str = "/sys/kernel/config/target/iscsi";
 const BACKUP_DIR: &str = "/run/palisade-lun";
-/// The kernel lists the sessions of demo mode in a buffer of this size, and omits those that do not fit.
+/// The size of the buffer in which the kernel lists the sessions that were opened in demo mode. Sessions that
+/// do not fit are omitted.
 const PAGE_SIZE: usize = 4096;
 
 /// The access of one initiator to one LIO target.
@@ -30,7 +31,8 @@ pub struct LioInitiatorAccess {
     mapped_luns: Option<u32>,
     /// Whether a backup of the initiator's ACL exists.
     has_backup: bool,
-    /// Whether the initiator has a session from demo mode, or the list of such sessions may be truncated.
+    /// Whether the initiator has a session that was opened in demo mode, or the kernel's list of such
+    /// sessions may be truncated.
     may_have_demo_session: bool,
 }
 
@@ -148,7 +150,7 @@ fn script_preamble(Lun { iqn: target, initiator, .. }: &Lun) -> String {
 /// Returns the script that prints the target's state, as these lines:
 ///
 /// - `group <generate_node_acls> <cache_dynamic_acls>` for each portal group,
-/// - `dynamic <initiator>` for each session from demo mode,
+/// - `dynamic <initiator>` for each session that was opened in demo mode,
 /// - `acl` if the initiator has an ACL, followed by `lun` for each LUN in it,
 /// - `kept` if a backup of the ACL exists,
 /// - `end`, which shows that the output is complete.
@@ -234,7 +236,7 @@ mod tests {
     use super::super::example_settings;
     use super::*;
 
-    /// Returns the output for a target on which other initiators still have sessions from an earlier demo
+    /// Returns the output for a target on which other initiators still have sessions that were opened in demo
     /// mode. With 132 such sessions, the kernel's list is full, so a session of the blocked initiator would
     /// not appear in it.
     fn output_with_demo_sessions(sessions: usize) -> String {

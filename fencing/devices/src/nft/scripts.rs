@@ -8,7 +8,7 @@ use crate::ssh::HostBlocker;
 
 /// The command that lists the flowtables of a machine.
 pub(crate) const LIST_FLOWTABLES: &str = "nft -j list flowtables";
-/// The reason why a machine with a flowtable cannot block a host.
+/// The error message for a machine that cannot block a host, because it has a flowtable.
 pub(crate) const FLOWTABLE_OBSTACLE: &str = "the machine that should block the host's packets has a flowtable, which lets packets bypass all rules and routes. Remove the flowtable";
 
 /// Blocks a host with nftables, except for the packets on the exempt ports.

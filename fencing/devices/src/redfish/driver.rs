@@ -1,8 +1,8 @@
 //! Implements the fence commands for one `ComputerSystem` of a Redfish service.
 //!
-//! SAFE-4: every power command is immediately preceded by a reading of the system, which verifies that the
-//! system belongs to the right host. To save a round trip, the driver uses the reading of the previous
-//! command if there is one.
+//! SAFE-4: every power command is immediately preceded by a *reading*, a GET request for the system, which
+//! verifies that the system belongs to the right host. To save a round trip, the driver uses the reading of
+//! the previous command if there is one.
 //!
 //! A power command is repeated only after the service has rejected it. If a command gets no response, only a
 //! later reading can show whether it took effect.
@@ -29,16 +29,17 @@ use crate::{FenceDriver, Warrant};
 pub(super) const SERVICE_ROOT: &str = "/redfish/v1/";
 /// The delay before retrying a power command that the service has rejected because it was not ready.
 const NOT_READY_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long to keep repeating such a command. The limit is short, because the caller may have another fence
-/// device to try.
+/// How long to keep retrying a power command while the service is not ready. The limit is short, because the
+/// caller may have another fence device to try.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(6);
 /// How many times a GET request is retried after a server error (5xx).
 const SERVER_ERROR_RETRIES: u32 = 2;
 const SERVER_ERROR_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// A check of the device may take as long as this many slow requests: the login, the search for the system,
-/// and the reading itself.
-const SLOW_READINGS_PER_CHECK: u32 = 3;
-/// Bounds the search for the system. A blade chassis has a few dozen systems at most.
+/// The number of slow requests for which a check of the device allows time: one each for the login, the
+/// search for the system, and the reading.
+const SLOW_REQUESTS_PER_CHECK: u32 = 3;
+/// The maximum number of systems to examine when searching for the host's system. A blade chassis has a few
+/// dozen systems at most.
 const MAX_SYSTEMS: usize = 64;
 const RESTART_BMC_HINT: &str = "If this lasts, restart the BMC";
 const UPDATE_BMC_HINT: &str = "Update the BMC's firmware, or fence the host with `kind = \"ipmi\"`";
@@ -105,15 +106,15 @@ impl FenceDriver for RedfishDriver {
 
     /// Checks that the service is reachable and has the configured system.
     ///
-    /// Until the system has been found, the service must first answer one request within `timeout`, so that a
-    /// dead BMC is detected quickly. The rest of the check gets more time, so that it passes on any BMC that
-    /// is fast enough for fencing.
+    /// If the system's path is not known yet, the check begins with one request that must be answered within
+    /// `timeout`, so that a dead BMC is detected quickly. The rest of the check gets more time, so that a BMC
+    /// passes if it is slow but still fast enough for fencing.
     async fn check_path(&mut self, timeout: Duration) -> Result<DeviceResponse, DeviceError> {
         if self.known_system_path.is_none() {
             let root = time::timeout(timeout, self.connection.get(SERVICE_ROOT, None)).await;
             root.map_err(|_| no_answer(timeout))??;
         }
-        let deadline = Instant::now() + timeout + self.config.http.reading_timeout * SLOW_READINGS_PER_CHECK;
+        let deadline = Instant::now() + timeout + self.config.http.reading_timeout * SLOW_REQUESTS_PER_CHECK;
         self.run(DeviceCommand::VerifyPath, deadline.into()).await
     }
 
@@ -155,8 +156,8 @@ impl RedfishDriver {
         }
     }
 
-    /// Verifies the system's identity again, and checks that the system can be powered off. Redfish offers no
-    /// way to test whether the account's role permits that.
+    /// Verifies the system's identity again, and checks that the system can be powered off. The account's
+    /// permission to power it off is not checked, because Redfish offers no way to test that.
     async fn verify_path(&mut self) -> Result<VerifiedFencePath, DeviceError> {
         self.recent_reading.set(None);
         self.authenticator.set_identity_verified(false);
@@ -418,9 +419,9 @@ impl RedfishDriver {
         Ok(IdentityCheck::Passed)
     }
 
-    /// Checks the UUID of the service, for a system that has no UUID of its own. This identifies the system
-    /// only if there is a single candidate. OpenBMC reports only the service's UUID, which stays the same
-    /// until a factory reset.
+    /// Checks the UUID of the service, for a system that has no UUID of its own. The service's UUID
+    /// identifies the system only if no other system of the service could be the host's. OpenBMC reports only
+    /// the service's UUID, which stays the same until a factory reset.
     async fn check_service_uuid(
         &mut self,
         system: &ComputerSystem,
@@ -497,7 +498,7 @@ impl RedfishDriver {
             reply = self.get_with_retries(path, &authentication).await?;
         }
         if reply.status == StatusCode::UNAUTHORIZED && matches!(authentication, Authentication::Basic(_)) {
-            self.authenticator.note_basic_refused();
+            self.authenticator.note_basic_auth_refused();
         }
         if reply.status == StatusCode::UNAUTHORIZED && !matches!(authentication, Authentication::Basic(_)) {
             // The login has just succeeded, so the account lacks a permission.

@@ -72,8 +72,8 @@ impl RequestOutcome {
 /// Timeouts and workarounds for one device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HttpOptions {
-    /// The timeout for the TCP and TLS handshakes. A device that exceeds it counts as dead, and not just
-    /// slow.
+    /// The timeout for the TCP and TLS handshakes. A device that exceeds this timeout is considered dead
+    /// rather than slow.
     pub(crate) connect_timeout: Duration,
     /// The timeout for a whole reading.
     pub(crate) reading_timeout: Duration,
@@ -367,33 +367,35 @@ impl Endpoint {
             Ok(sender) => sender,
             Err(error) => return RequestOutcome::failed(error),
         };
-        let mut first = pin!(send_request(sender, request.clone()));
-        let mut second = pin!(async {
+        let mut first_attempt = pin!(send_request(sender, request.clone()));
+        let mut second_attempt = pin!(async {
             match self.connect(None).await {
                 Ok(sender) => send_request(sender, request).await,
                 Err(error) => RequestOutcome::failed(error),
             }
         });
-        match time::timeout(overdue_after, &mut first).await {
-            Ok(outcome) if outcome.reply.is_err() && reused_connection => return second.await,
+        match time::timeout(overdue_after, &mut first_attempt).await {
+            Ok(outcome) if outcome.reply.is_err() && reused_connection => return second_attempt.await,
             Ok(outcome) => return outcome,
             Err(_) => {}
         }
         let second_outcome = tokio::select! {
             biased;
-            outcome = &mut first => return if outcome.reply.is_ok() { outcome } else { second.await },
-            outcome = &mut second => outcome,
+            outcome = &mut first_attempt => {
+                return if outcome.reply.is_ok() { outcome } else { second_attempt.await };
+            }
+            outcome = &mut second_attempt => outcome,
         };
         if second_outcome.reply.is_ok() {
             return second_outcome;
         }
         if reused_connection {
             // The old connection is silent and a new one has failed, so the device is probably dead.
-            return time::timeout_at(give_up_at, first).await.unwrap_or(second_outcome);
+            return time::timeout_at(give_up_at, first_attempt).await.unwrap_or(second_outcome);
         }
         // The device has just accepted the first connection, so it is alive. The second attempt may have
         // failed only because the device serves one connection at a time.
-        first.await
+        first_attempt.await
     }
 
     async fn connect(&self, idle_sender: Option<Sender>) -> Result<Sender, DeviceError> {

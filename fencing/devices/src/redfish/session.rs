@@ -38,8 +38,8 @@ const DELETE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shortest time between two retirements. Without this limit, a persistent error that has nothing to do
 /// with the session would cause a new login for every command.
 const MIN_RETIREMENT_INTERVAL: Duration = Duration::from_secs(20);
-/// A session is retired if its requests have gone unanswered for longer than the slowest known BMC takes to
-/// respond.
+/// How long a session's requests may go unanswered before the session is retired. The value is the response
+/// time of the slowest known BMC.
 const MAX_SILENCE: Duration = Duration::from_millis(palisade_config::Redfish::SLOWEST_READING.0);
 /// How long to use basic authentication after the service has failed to provide a session.
 const BASIC_FALLBACK_DURATION: Duration = Duration::from_secs(60);
@@ -51,11 +51,11 @@ pub(super) struct RedfishAuthenticator {
     /// The login that is in progress, if there is one.
     login_task: Option<JoinHandle<LoginOutcome>>,
     /// The time until which requests use basic authentication instead of a session.
-    basic_until: Option<Instant>,
+    use_basic_auth_until: Option<Instant>,
     /// Whether the service has rejected basic authentication since the last successful login.
-    basic_refused: bool,
-    /// A session that is no longer used, and that the service may still know.
-    retired: Option<Session>,
+    was_basic_auth_refused: bool,
+    /// A session that is no longer used, but may still exist on the service.
+    retired_session: Option<Session>,
     /// When a session was last retired.
     retired_at: Option<Instant>,
 }
@@ -115,9 +115,9 @@ impl RedfishAuthenticator {
             config,
             session: None,
             login_task: None,
-            basic_until: None,
-            basic_refused: false,
-            retired: None,
+            use_basic_auth_until: None,
+            was_basic_auth_refused: false,
+            retired_session: None,
             retired_at: None,
         }
     }
@@ -153,7 +153,7 @@ impl RedfishAuthenticator {
         {
             return false;
         }
-        self.retired = self.session.take();
+        self.retired_session = self.session.take();
         self.retired_at = Some(Instant::now());
         true
     }
@@ -167,7 +167,7 @@ impl RedfishAuthenticator {
             return Ok(Authentication::Session(session.auth_header.clone()));
         }
         if self.config.settings.auth == RedfishAuth::Basic
-            || self.basic_until.is_some_and(|until| Instant::now() < until)
+            || self.use_basic_auth_until.is_some_and(|until| Instant::now() < until)
         {
             return Ok(Authentication::Basic(basic_auth_header(&self.config)?));
         }
@@ -177,7 +177,7 @@ impl RedfishAuthenticator {
             // Some services refuse sessions but accept basic authentication, so fall back to that. Do not
             // fall back again once basic authentication has failed too. If the password is wrong, each extra
             // attempt brings the account closer to a lockout.
-            Err(DeviceError::LoginRefused { .. }) if !self.basic_refused => {}
+            Err(DeviceError::LoginRefused { .. }) if !self.was_basic_auth_refused => {}
             Err(error) => return Err(error),
             Ok(()) => {}
         }
@@ -185,7 +185,7 @@ impl RedfishAuthenticator {
             Some(session) if is_new_login => Ok(Authentication::NewSession(session.auth_header.clone())),
             Some(session) => Ok(Authentication::Session(session.auth_header.clone())),
             None => {
-                self.basic_until = Some(Instant::now() + BASIC_FALLBACK_DURATION);
+                self.use_basic_auth_until = Some(Instant::now() + BASIC_FALLBACK_DURATION);
                 Ok(Authentication::Basic(basic_auth_header(&self.config)?))
             }
         }
@@ -199,10 +199,10 @@ impl RedfishAuthenticator {
             let replacement = connection.new_to_same_service();
             let mut connection = std::mem::replace(connection, replacement);
             let config = Arc::clone(&self.config);
-            let retired = self.retired.take();
+            let retired_session = self.retired_session.take();
             self.login_task = Some(tokio::spawn(async move {
-                if let Some(retired) = retired {
-                    drop(time::timeout(DELETE_TIMEOUT, retired.delete(&mut connection)).await);
+                if let Some(retired_session) = retired_session {
+                    drop(time::timeout(DELETE_TIMEOUT, retired_session.delete(&mut connection)).await);
                 }
                 let result =
                     time::timeout(LOGIN_TIMEOUT, log_in(&config, &mut connection, &sessions_path)).await;
@@ -216,15 +216,15 @@ impl RedfishAuthenticator {
         *connection = outcome.connection;
         self.session = outcome.result?;
         if self.session.is_some() {
-            self.basic_refused = false;
+            self.was_basic_auth_refused = false;
         }
         Ok(())
     }
 
     /// Records that the service has rejected basic authentication, and stops using it as a fallback.
-    pub(super) fn note_basic_refused(&mut self) {
-        self.basic_refused = true;
-        self.basic_until = None;
+    pub(super) fn note_basic_auth_refused(&mut self) {
+        self.was_basic_auth_refused = true;
+        self.use_basic_auth_until = None;
     }
 
     /// Returns whether the service has reported the configured UUID in the current session. SAFE-4: one check
@@ -249,7 +249,7 @@ impl RedfishAuthenticator {
         if self.login_task.is_some() && self.finish_login(connection).await.is_err() {
             return;
         }
-        if let Some(session) = self.session.take().or_else(|| self.retired.take()) {
+        if let Some(session) = self.session.take().or_else(|| self.retired_session.take()) {
             session.delete(connection).await;
         }
     }
@@ -307,7 +307,8 @@ async fn find_sessions_path(connection: &mut HttpConnection) -> Result<Option<St
     sessions.map(|sessions| link_path("Sessions", Some(sessions))).transpose()
 }
 
-/// Creates a session. Returns `None` if the service does not support sessions, or has none free.
+/// Creates a session. Returns `None` if the service does not support sessions, or has reached its session
+/// limit.
 async fn log_in(
     config: &RedfishConfig,
     connection: &mut HttpConnection,

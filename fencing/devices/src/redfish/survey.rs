@@ -127,14 +127,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_transcript_does_not_identify_the_machine() {
+    fn anonymized_answers_do_not_identify_the_machine() {
         let path = "/redfish/v1/Systems/SN77";
         let system = json!({
             "@odata.id": path, "SerialNumber": "SN77", "HostName": "SN77", "UUID": "00000077-0000-0000-0000-000000000077", "Model": "R1",
             "PowerState": "On", "Actions": { "#ComputerSystem.Reset": { "target": format!("{path}/Actions/Reset"), "@Redfish.ActionInfo": path } },
         });
-        let other = json!({ "UUID": "SN77", "Oem": { "ServiceTag": "SN77" }, "FirmwareVersion": "1.0" });
-        let answers = RedfishAnswers::anonymize(&other, path, &system, &other);
+        let root_and_manager =
+            json!({ "UUID": "SN77", "Oem": { "ServiceTag": "SN77" }, "FirmwareVersion": "1.0" });
+        let answers = RedfishAnswers::anonymize(&root_and_manager, path, &system, &root_and_manager);
         assert!(!serde_json::to_string(&answers).unwrap().contains("77"), "{answers:?}");
         let BmcDescription { product, firmware, power_reading, notes, .. } = answers.describe_bmc();
         assert_eq!(

@@ -117,7 +117,9 @@ impl RoutingState {
     }
 }
 
-/// Parses the output of the five query scripts. `flowtables` is empty if `nft` is not installed.
+/// Parses the routing state. The arguments are the outputs of `ip rule show`, `ip route show` and
+/// `ip route get`, the values of `rp_filter`, and the list of flowtables, which is empty if `nft` is not
+/// installed.
 pub(super) fn parse_routing(
     rules: &str,
     routes: &str,

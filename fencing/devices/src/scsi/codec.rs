@@ -14,7 +14,7 @@ use super::reservation::{
     CommandVerdict, Reservation, ReservationCapabilities, ReservationCommand, malformed_reply_error,
 };
 
-/// The maximum number of keys that are read. A cluster of 32 hosts with 8 paths each needs half of this. A
+/// The maximum number of keys that are read. A cluster of 32 hosts with 8 paths each registers 256 keys. A
 /// longer list is rejected, because a partial list cannot prove that a key is absent.
 const MAX_KEYS: usize = 512;
 /// The reservation type Write Exclusive - Registrants Only, with logical unit scope (SPC-4 table 52).
@@ -336,7 +336,7 @@ mod tests {
 
     /// The expected bytes come from SPC-4 tables 206 and 211, and must not be changed.
     #[test]
-    fn golden_commands() {
+    fn commands_encode_to_the_expected_bytes() {
         let own_key = ReservationKey([1, 2, 3, 4, 5, 6, 7, 8]);
         let other_key = ReservationKey([9; 8]);
         let encode = |command: ReservationCommand| command.to_request(TIMEOUT);

@@ -143,7 +143,8 @@ struct LogicalUnit<'a> {
 
 impl ScsiJob<'_> {
     fn execute(&self, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
-        // `protected_writers` lists the members of the cluster, and is empty until this host has joined.
+        // The warrant's `protected_writers` are the members of the cluster. The list is empty until this host
+        // has joined.
         let has_joined_cluster = !self.context.warrant.protected_writers.is_empty();
         match command {
             DeviceCommand::Off => self.isolate(),
@@ -203,8 +204,8 @@ impl ScsiJob<'_> {
             }
             match self.preempt_on_any_path(&mut lun, preempt) {
                 Ok(()) => has_removed_key = true,
-                // The host has already lost some of its disks, so the error must not suggest that the command
-                // had no effect.
+                // The host has already lost access to some of its disks, so the error must not suggest that
+                // the command had no effect.
                 Err(error) if has_removed_key => {
                     let detail = sanitize(&format!(
                         "the host was isolated from some of its disks, but not from all: {error}"
@@ -369,8 +370,9 @@ impl ScsiJob<'_> {
     fn reading_from(&self, registrations: &Registrations) -> DeviceReading {
         let host_keys = self.config.fenced_host_keys();
 
-        // When a host reads its own state, `On` means that its registration is complete. Leftover keys or a
-        // reservation of another type show that it is not.
+        // When a host reads its own state, `On` means that it has finished registering. The registration is
+        // incomplete if keys of its earlier incarnations remain, or if the disk has a reservation of another
+        // type.
         if self.runs_on_fenced_host()
             && let Some(own_key) = self.sender_key()
             && registrations.has_key(own_key)

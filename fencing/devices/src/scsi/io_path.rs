@@ -77,7 +77,7 @@ pub enum IoPath {
     Nvme(Box<dyn NvmePath>),
 }
 
-/// The fence command on whose behalf disk commands are sent.
+/// The context of the fence command that the disk commands belong to.
 #[derive(Clone, Copy)]
 pub(super) struct CommandContext<'a> {
     /// The deadline of the fence command, and the permission to send changes.

@@ -167,17 +167,18 @@ mod tests {
     }
 
     /// The files match what Linux 6.1 shows for a namespace with several controllers. With native multipath,
-    /// there is one visible *head* device. Without it, each controller has its own device.
+    /// the namespace has one visible device, and a hidden one for each controller. Without native multipath,
+    /// each controller has its own device.
     #[test]
     fn finds_an_nvme_namespace_with_and_without_native_multipath() {
         let host = FakeHost::new();
         let multipath_wwid = "uuid.e63ad639-d398-4bb1-9cb4-8f7abb3e6910";
-        let separate_wwid = "eui.0025385b71b00f00";
+        let non_multipath_wwid = "eui.0025385b71b00f00";
         host.add_disk("nvme0n1", &[("wwid", multipath_wwid), ("hidden", "0")]);
         host.add_disk("nvme0c0n1", &[("wwid", multipath_wwid), ("hidden", "1"), ("device/state", "live")]);
         host.add_disk("nvme0c1n1", &[("wwid", multipath_wwid), ("hidden", "1"), ("device/state", "live")]);
         for (name, state) in [("nvme1n1", "live"), ("nvme2n1", "live"), ("nvme3n1", "connecting")] {
-            host.add_disk(name, &[("wwid", separate_wwid), ("hidden", "0"), ("device/state", state)]);
+            host.add_disk(name, &[("wwid", non_multipath_wwid), ("hidden", "0"), ("device/state", state)]);
         }
         host.add_disk("sda", &[("wwid", multipath_wwid), ("device/state", "running")]);
 
@@ -189,9 +190,9 @@ mod tests {
             open_error(multipath_wwid)
         );
         assert!(
-            open_error(separate_wwid).contains("nvme1n1: NVMe passthrough"),
+            open_error(non_multipath_wwid).contains("nvme1n1: NVMe passthrough"),
             "{}",
-            open_error(separate_wwid)
+            open_error(non_multipath_wwid)
         );
         #[expect(clippy::disallowed_methods, reason = "the test created this directory")]
         fs::remove_dir_all(host.kernel.sysfs.join("nvme0n1")).unwrap();

@@ -9,8 +9,9 @@
 //! writes fail with a reservation conflict. A fence removes only the key of the incarnation that it targets,
 //! and no host ever registers on behalf of another.
 //!
-//! A disk reads as off only if it has no key of any incarnation of the host, and is still reserved. Without
-//! the reservation, every host can write, so the members of the cluster restore a reservation that was lost.
+//! The driver reports the host as isolated ("off") only if each disk is still reserved, and has no key of any
+//! incarnation of the host. Without the reservation, every host can write, so the members of the cluster
+//! restore a reservation that was lost.
 //!
 //! SCSI registers each path, whereas NVMe registers each host by its Host Identifier. Two hosts with the same
 //! identifier share a registration, and neither can be isolated. The driver therefore refuses to register the

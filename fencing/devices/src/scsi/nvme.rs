@@ -389,7 +389,7 @@ mod tests {
 
     /// The expected values come from sections 7.2 and 7.3, and must not be changed.
     #[test]
-    fn golden_reservation_commands() {
+    fn reservation_commands_have_the_expected_encoding() {
         let encode = |command: ReservationCommand| {
             let request = reservation_request(command, TIMEOUT);
             assert!(request.queue == NvmeQueue::Io && request.targets_namespace && request.dwords[1] == 0);
@@ -415,7 +415,7 @@ mod tests {
 
     /// The expected values come from sections 5.15, 5.17 and 7.5, and must not be changed.
     #[test]
-    fn golden_queries() {
+    fn queries_have_the_expected_encoding() {
         let encode = |query: NvmeQuery| {
             let request = query.to_request(TIMEOUT);
             assert!(request.data_out.is_empty());

@@ -20,7 +20,8 @@ use crate::text::sanitize;
 
 const SSH: &str = "/usr/bin/ssh";
 const SH: &str = "/bin/sh";
-/// Limits the time for connecting, in seconds. The deadline of the command usually expires first.
+/// The SSH option that sets the connection timeout, in seconds. The deadline of the command usually expires
+/// first.
 const CONNECT_TIMEOUT: &str = "ConnectTimeout=10";
 /// The exit status of the SSH client for its own errors, as opposed to those of the remote command.
 const EXIT_SSH_ERROR: i32 = 255;
@@ -321,7 +322,8 @@ mod tests {
             let uptime = std::fs::read_to_string("/proc/uptime").unwrap();
             parse_centiseconds(uptime.split_once(' ').unwrap().0).unwrap()
         };
-        // Most of these runs check the uptime within the same centisecond as the deadline.
+        // A script must count as late if the uptime equals its deadline. Repeat the test, so that at least
+        // some runs happen within the same centisecond as the deadline.
         for _ in 0..20 {
             assert_eq!(run(&with_deadline_check(uptime(), "echo done")).status, EXIT_LATE);
         }

@@ -29,8 +29,8 @@ use crate::{FenceDriver, Warrant};
 const SET_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many times a set request is transmitted before the driver gives up.
 const MAX_SET_TRANSMISSIONS: u32 = 4;
-/// Bounds the search for a port. A stack of switches has a few hundred physical ports, and a few thousand
-/// including virtual ones.
+/// The maximum number of ports to examine when searching for a port by name. A stack of switches has a few
+/// hundred physical ports, and a few thousand including virtual ones.
 const MAX_PORTS: usize = 8192;
 
 /// The driver for the port of one host on a managed switch.

@@ -367,8 +367,8 @@ fn new_request(kind: PduKind, bindings: Vec<VarBind>) -> Result<Pdu, DeviceError
 fn report_error(kind: UsmReportKind) -> DeviceError {
     let login_refused = |step: &str| DeviceError::LoginRefused { step: step.to_owned() };
     match kind {
-        // The first two reports do not mean that the password is wrong. A rebooting switch can send either,
-        // and the next command discovers the engine again.
+        // `NotInTimeWindow` and `UnknownEngine` do not mean that the password is wrong. A rebooting switch
+        // can send either report, and the next command discovers the engine again.
         UsmReportKind::NotInTimeWindow => malformed_response(
             "the switch rejected the time in the SNMPv3 request. The switch may have just restarted",
         ),

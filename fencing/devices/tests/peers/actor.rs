@@ -27,8 +27,13 @@ struct ScriptedDriver {
 
 impl ScriptedDriver {
     fn new(log: &Log) -> Self {
-        let quick = Duration::from_millis(1);
-        Self { log: Arc::clone(log), check_duration: quick, off_duration: quick, login_result: Ok(()) }
+        let short_duration = Duration::from_millis(1);
+        Self {
+            log: Arc::clone(log),
+            check_duration: short_duration,
+            off_duration: short_duration,
+            login_result: Ok(()),
+        }
     }
 }
 
@@ -84,7 +89,7 @@ fn default_deadline() -> Instant {
 }
 
 #[tokio::test(start_paused = true)]
-async fn command_interrupts_a_hanging_path_check_which_is_then_repeated() {
+async fn command_interrupts_a_hanging_path_check() {
     let log = Log::default();
     let device = ScriptedDriver { check_duration: Duration::from_secs(3600), ..ScriptedDriver::new(&log) };
     let handle = spawn(device, check_every(10));
@@ -251,7 +256,7 @@ async fn commands_pause_after_refused_logins_to_avoid_an_account_lockout() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn session_is_closed_after_a_path_check_if_not_kept() {
+async fn session_is_closed_after_a_path_check_unless_keeps_session_is_set() {
     let log = Log::default();
     let handle = spawn(
         ScriptedDriver::new(&log),

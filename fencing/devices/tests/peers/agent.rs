@@ -172,7 +172,7 @@ async fn safe_6_password_is_passed_only_on_standard_input() {
 }
 
 /// SAFE-4: exit status 2 means "off", but an interpreter that cannot read the script also exits with 2. The
-/// driver therefore requires the output to say so too.
+/// driver therefore also requires `Status: OFF` in the output.
 #[tokio::test]
 async fn safe_4_off_requires_both_the_exit_status_and_the_output() {
     let dir = tempfile::tempdir().unwrap();
@@ -212,20 +212,23 @@ async fn unusable_or_misconfigured_agent_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let program = fake_agent(dir.path(), "echo \"$action\" >>done; echo 'Status: ON'");
     // Fence agents ignore unknown options, so the command could switch the wrong outlet.
-    let mut misspelt = agent_driver(&program, &[("plgu", "7")], "");
+    let mut misconfigured_driver = agent_driver(&program, &[("plgu", "7")], "");
     for command in [DeviceCommand::VerifyPath, DeviceCommand::Off, DeviceCommand::On] {
-        let failure = run(&mut misspelt, command).await.unwrap_err();
+        let failure = run(&mut misconfigured_driver, command).await.unwrap_err();
         assert!(matches!(&failure, DeviceError::Refused { code } if code.contains("`plgu`")), "{failure}");
     }
     // `fence_kdump` lacks an action that fencing needs, and `fence_mute` prints no metadata.
-    let no_power_actions = installed_agent("fence_kdump");
-    let failure = run(&mut agent_driver(&no_power_actions, &[], ""), DeviceCommand::Off).await.unwrap_err();
+    let agent_without_power_actions = installed_agent("fence_kdump");
+    let failure =
+        run(&mut agent_driver(&agent_without_power_actions, &[], ""), DeviceCommand::Off).await.unwrap_err();
     assert!(
         matches!(&failure, DeviceError::Refused { code } if code.contains("does not support the action")),
         "{failure}"
     );
-    let no_metadata = write_script(dir.path(), "fence_mute", "#!/bin/sh\necho hello\n");
-    let failure = run(&mut agent_driver(&no_metadata, &[], ""), DeviceCommand::VerifyPath).await.unwrap_err();
+    let agent_without_metadata = write_script(dir.path(), "fence_mute", "#!/bin/sh\necho hello\n");
+    let failure = run(&mut agent_driver(&agent_without_metadata, &[], ""), DeviceCommand::VerifyPath)
+        .await
+        .unwrap_err();
     assert!(
         matches!(&failure, DeviceError::MalformedResponse { detail } if detail.contains("metadata")),
         "{failure}"
@@ -261,9 +264,9 @@ async fn hanging_agent_is_killed_with_its_children_at_the_deadline() {
         .await
         .expect("a process of the fence agent is still running")
         .unwrap();
-    let flood =
+    let verbose_agent =
         fake_agent(dir.path(), "yes | head -c 3000000; yes no | head -c 3000000 >&2; echo 'Status: ON'");
-    let mut device = agent_driver(&flood, &[], "");
+    let mut device = agent_driver(&verbose_agent, &[], "");
     assert_eq!(run(&mut device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::On)));
 }
 

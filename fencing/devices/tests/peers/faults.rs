@@ -107,6 +107,7 @@ impl DriverProfile {
         }
     }
 
+    /// Returns the table of faults to inject.
     fn fault_cases(&self) -> [FaultCase; 7] {
         [
             FaultCase {
@@ -168,8 +169,8 @@ impl DriverProfile {
                 };
                 assert!(as_expected, "{}: {fault:?}, {command:?}: {response:?}", self.name);
             }
-            // The last command was `On`. If it did not reach the device, the device is still in the state in
-            // which the previous case left it.
+            // The last command was `On`. If that command did not reach the device, the device is still in the
+            // state that the `Off` command at the end of the previous case produced.
             let expected_reading = if reaches_device { DeviceReading::On } else { self.reading_after_off };
             let reading = self.run(&mut device, DeviceCommand::Read, LONG_TIMEOUT).await;
             assert_eq!(
@@ -290,7 +291,8 @@ async fn scsi_driver_handles_injected_faults() {
     profile.run_fault_table(iscsi::device(&b, &units, 0, incarnation(1, 1))).await;
 }
 
-/// The driver with which a host registers its own paths must never fence that host.
+/// A host uses this driver to register its own paths to the disks. The driver must refuse to fence the host
+/// on which it runs.
 #[tokio::test]
 #[ignore = "needs root and tgt"]
 async fn scsi_driver_for_the_local_host_handles_injected_faults() {

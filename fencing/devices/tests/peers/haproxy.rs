@@ -101,14 +101,14 @@ async fn safe_4_server_does_not_read_off_until_its_queue_is_empty() {
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     let reading = read_state(&mut device).await;
     assert_eq!(first.read(&mut [0]).await.unwrap_or(0), 0);
-    let served = second.read_u8().await;
+    let second_server_name = second.read_u8().await;
     // HAProxy 2.6 passes the queued connection to the server, whereas version 3.0 closes it.
-    if served.is_err() && !balancer.query("show version").await.starts_with("2.") {
+    if second_server_name.is_err() && !balancer.query("show version").await.starts_with("2.") {
         wait_for_reading(&mut device, DeviceReading::Off).await;
         return;
     }
     assert_eq!(
-        (served.unwrap(), reading),
+        (second_server_name.unwrap(), reading),
         (b'b', DeviceReading::Unknown),
         "the server must not read as off while the queued connection can reach it"
     );
@@ -120,7 +120,7 @@ async fn safe_4_server_does_not_read_off_until_its_queue_is_empty() {
 /// SAFE-4: HAProxy briefly omits a session from its statistics while it hands the session to a server. The
 /// fake socket therefore reports a session only in its second response.
 #[tokio::test]
-async fn safe_4_off_requires_two_consecutive_checks_without_a_session() {
+async fn safe_4_off_requires_two_consecutive_readings_without_a_session() {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("api");
     let listener = UnixListener::bind(&path).unwrap();

@@ -1,5 +1,6 @@
 //! Tests the driver that revokes a host's access to a LUN against a real LIO, Linux's iSCSI target. For this
-//! driver, "off" means that the host's initiator has no access and no session.
+//! driver, "off" means that the host's initiator has no access and no session. Host b is the host to fence
+//! (the *victim*), and host c must keep its access.
 //!
 //! These tests are ignored by default, because they need a VM whose kernel serves the LUNs.
 //! `cargo lab guests lun` starts that VM and runs the tests one at a time. That command sets
@@ -23,7 +24,7 @@ use palisade_devices::FenceDriver as _;
 use palisade_devices::lun::LunDriver;
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 
-/// The timeout for a reading that may block. A reading that does not block finishes within this time.
+/// The timeout for a reading that may hang on the target. A normal reading takes less time.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of writes that a writer sends before it waits for their responses.
 const WRITES_PER_ROUND: u8 = 4;
@@ -175,13 +176,13 @@ struct Writer {
 }
 
 impl Writer {
-    /// Starts a writer. `number` selects its range of blocks. After `max_rounds_ahead` rounds, the writer
-    /// pauses until [`Self::assert_progress`] is called.
-    fn new(mut session: Session, number: u8, max_rounds_ahead: usize) -> Self {
-        assert_eq!(session.fill_block(1, number * WRITES_PER_ROUND).unwrap(), 0);
-        let (round_done, rounds) = sync_channel(max_rounds_ahead);
+    /// Starts a writer. `index` selects its range of blocks. After `max_buffered_rounds` rounds of writes,
+    /// the writer pauses until [`Self::assert_progress`] is called.
+    fn new(mut session: Session, index: u8, max_buffered_rounds: usize) -> Self {
+        assert_eq!(session.fill_block(1, index * WRITES_PER_ROUND).unwrap(), 0);
+        let (round_done, rounds) = sync_channel(max_buffered_rounds);
         let thread = std::thread::spawn(move || {
-            write_until_failure(&mut session, number * WRITES_PER_ROUND, &round_done)
+            write_until_failure(&mut session, index * WRITES_PER_ROUND, &round_done)
         });
         Self { rounds, thread }
     }
@@ -265,7 +266,7 @@ fn is_rejected(login: io::Result<Session>) -> bool {
 async fn lio_off_ends_only_the_victims_sessions_and_on_restores_access() {
     let mut lio = LioTarget::reset();
     let original_acl = lio.read_acl(INITIATOR_B);
-    let neighbour_acl = lio.read_acl(INITIATOR_C);
+    let host_c_acl = lio.read_acl(INITIATOR_C);
     assert!(original_acl.contains("lun_7 1 /sys/kernel/config/target/iscsi/"), "{original_acl}");
     let mut device = lio.device(INITIATOR_B);
     let Ok(DeviceResponse::PathVerified(verified)) = run(&mut device, DeviceCommand::VerifyPath).await else {
@@ -277,11 +278,11 @@ async fn lio_off_ends_only_the_victims_sessions_and_on_restores_access() {
         Err(DeviceError::Cancelled),
         "SAFE-2: the command must not be sent without a quorum"
     );
-    let neighbour = Writer::new(lio.session(INITIATOR_C, 1).unwrap(), 3, 0);
+    let host_c_writer = Writer::new(lio.session(INITIATOR_C, 1).unwrap(), 3, 0);
     let writers =
-        [1, 2].map(|number| Writer::new(lio.session(INITIATOR_B, number).unwrap(), number, UNLIMITED_ROUNDS));
+        [1, 2].map(|index| Writer::new(lio.session(INITIATOR_B, index).unwrap(), index, UNLIMITED_ROUNDS));
     assert!(lio.can_log_in(INITIATOR_B, "") && lio.can_log_in(INITIATOR_C, ""));
-    for writer in [&neighbour, &writers[0], &writers[1]] {
+    for writer in [&host_c_writer, &writers[0], &writers[1]] {
         writer.assert_progress();
     }
 
@@ -293,12 +294,9 @@ async fn lio_off_ends_only_the_victims_sessions_and_on_restores_access() {
         assert!(!matches!(result, Ok(0)), "{result:?}");
     }
     assert!(is_rejected(lio.session(INITIATOR_B, 1)) && !lio.can_log_in(INITIATOR_B, ""));
-    neighbour.assert_progress();
+    host_c_writer.assert_progress();
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
-    assert_eq!(
-        (lio.read_acl(INITIATOR_B), lio.read_acl(INITIATOR_C)),
-        (String::new(), neighbour_acl.clone())
-    );
+    assert_eq!((lio.read_acl(INITIATOR_B), lio.read_acl(INITIATOR_C)), (String::new(), host_c_acl.clone()));
     let blocks_later = lio.first_bytes_on_disk();
     assert_eq!(blocks_later[4..12], blocks_at_fence[4..12], "b's blocks must not change after the fence");
     assert!(blocks_later[4..12].iter().all(|fill| *fill != 0), "{blocks_later:?}");
@@ -306,13 +304,13 @@ async fn lio_off_ends_only_the_victims_sessions_and_on_restores_access() {
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(read_state(&mut device).await, DeviceReading::On);
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::AlreadyInState));
-    assert_eq!((lio.read_acl(INITIATOR_B), lio.read_acl(INITIATOR_C)), (original_acl, neighbour_acl));
+    assert_eq!((lio.read_acl(INITIATOR_B), lio.read_acl(INITIATOR_C)), (original_acl, host_c_acl));
     assert_eq!(lio.session(INITIATOR_B, 1).unwrap().fill_block(231, 4).unwrap(), 0);
     assert_eq!(lio.first_bytes_on_disk()[4], 231);
     assert!(lio.can_log_in(INITIATOR_B, ""));
-    // The neighbour is still using its original session.
-    neighbour.assert_progress();
-    assert_eq!(neighbour.stop().unwrap(), 0);
+    // Host c, which was not fenced, is still using its original session.
+    host_c_writer.assert_progress();
+    assert_eq!(host_c_writer.stop().unwrap(), 0);
 }
 
 #[tokio::test]
@@ -363,7 +361,8 @@ async fn lio_safe_4_target_does_not_read_off_while_the_initiator_may_have_access
     assert_eq!(read_state(&mut device).await, DeviceReading::Off);
     assert!(is_rejected(lio.session(INITIATOR_B, 1)));
 
-    // LIO's demo mode accepts initiators without an ACL, and their sessions outlive the demo mode.
+    // LIO's demo mode accepts initiators without an ACL, and their sessions remain open after demo mode is
+    // disabled.
     lio.sh("echo 1 >attrib/generate_node_acls");
     let mut session =
         lio.session(INITIATOR_B, 1).expect("the initiator should be able to log in without an ACL");
@@ -372,8 +371,8 @@ async fn lio_safe_4_target_does_not_read_off_while_the_initiator_may_have_access
     lio.sh("echo 0 >attrib/generate_node_acls");
     assert_eq!(session.fill_block(222, 1).unwrap(), 0);
     close_demo_session(&mut lio, session);
-    // The kernel has enabled `cache_dynamic_acls` by itself. An initiator that demo mode once accepted can
-    // therefore log in again, although it has no visible ACL.
+    // The kernel enabled `cache_dynamic_acls` automatically along with demo mode. An initiator that demo mode
+    // once accepted can therefore log in again, although it has no visible ACL.
     assert_eq!(lio.sh("cat attrib/generate_node_acls attrib/cache_dynamic_acls"), "0\n1");
     assert_off_refused(&mut device, "cache_dynamic_acls=0").await;
     let mut session =

@@ -2,7 +2,8 @@
 //! produces. No power command may reach the host after a failed login.
 //!
 //! An IPMI 2.0 login consists of an Open Session request and its response, followed by the RAKP messages 1 to
-//! 4, which authenticate both sides.
+//! 4, which authenticate both sides. A *path check* (`VerifyPath`) logs in and verifies the BMC's identity
+//! without switching anything. A *knob* is a named option that changes how an emulated BMC behaves.
 
 use std::time::Duration;
 
@@ -118,7 +119,7 @@ async fn unknown_user_is_reported_as_a_refused_login() {
 #[tokio::test]
 #[ignore = "needs pyghmi"]
 async fn silence_after_the_user_name_is_not_reported_as_a_refused_login() {
-    let bmc = Bmc::start(Kind::Pyghmi, &Setup { silent_user: true, ..Setup::default() });
+    let bmc = Bmc::start(Kind::Pyghmi, &Setup { ignores_unknown_users: true, ..Setup::default() });
     let failure = expect_off_to_fail(
         &bmc,
         config_with_user(&bmc, CipherSuite::Suite17, ("nobody", PASSWORD), Privilege::Operator),
@@ -357,18 +358,18 @@ async fn path_check_avoids_a_second_session_after_a_lost_rakp_message() {
     {
         let mut losses_left = 2;
         let (sender, open_requests) = std::sync::mpsc::channel();
-        let mut is_open = false;
+        let mut has_opened_session = false;
         let rule = move |direction, datagram: &[u8]| match (direction, datagram[PAYLOAD_TYPE_OFFSET]) {
             (Direction::FromBmc, payload_type) if payload_type == lost_type && losses_left > 0 => {
                 losses_left -= 1;
                 vec![]
             }
             (Direction::FromBmc, OPEN_SESSION_RESPONSE) => {
-                is_open = true;
+                has_opened_session = true;
                 vec![datagram.to_vec()]
             }
             (Direction::ToBmc, OPEN_SESSION_REQUEST) => {
-                sender.send(is_open).unwrap();
+                sender.send(has_opened_session).unwrap();
                 vec![datagram.to_vec()]
             }
             (Direction::FromBmc | Direction::ToBmc, _) => vec![datagram.to_vec()],

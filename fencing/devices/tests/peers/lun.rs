@@ -166,7 +166,7 @@ async fn off_ends_only_the_victims_sessions_and_on_restores_access() {
             && !can_log_in(&lab, INITIATOR_B)
             && can_log_in(&lab, INITIATOR_C)
     );
-    // A second driver revokes and restores the neighbour's access, without affecting the first.
+    // A second driver revokes and restores the access of the neighbouring host c, without affecting host b.
     let mut neighbour_device = lun_driver(&lab.ssh_settings(), "tgt", INITIATOR_C);
     assert_eq!(run(&mut neighbour_device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(
@@ -235,7 +235,7 @@ async fn safe_4_target_does_not_read_off_while_the_initiator_may_have_access() {
     }
     let failure = run(&mut mistyped, DeviceCommand::On).await.unwrap_err();
     assert!(matches!(failure, DeviceError::MalformedResponse { .. }), "{failure}");
-    // A stopped target daemon proves nothing either.
+    // If the target daemon has stopped, the driver reports an error instead of "off".
     drop(daemon);
     let failure = run(&mut device, DeviceCommand::Read).await.unwrap_err();
     assert!(matches!(&failure, DeviceError::Refused { code } if code.contains("tgt daemon")), "{failure}");

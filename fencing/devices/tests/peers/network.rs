@@ -150,12 +150,12 @@ async fn safe_7_forged_responses_are_ignored() {
 #[ignore = "needs openipmi"]
 async fn corrupted_responses_are_reported_as_malformed() {
     for (bmc, suite) in start_all_bmcs() {
-        let corrupt = Arc::new(AtomicBool::new(false));
-        let proxy_corrupt = Arc::clone(&corrupt);
+        let should_corrupt = Arc::new(AtomicBool::new(false));
+        let proxy_should_corrupt = Arc::clone(&should_corrupt);
         let rng = SeededRng::new(7);
         let rule = move |direction: Direction, datagram: &[u8]| {
             let mut datagram = datagram.to_vec();
-            if direction == Direction::FromBmc && proxy_corrupt.load(Ordering::Relaxed) {
+            if direction == Direction::FromBmc && proxy_should_corrupt.load(Ordering::Relaxed) {
                 // Flip a random bit in an encrypted response, and truncate an unencrypted one.
                 if datagram[PAYLOAD_TYPE_OFFSET] == ENCRYPTED_MESSAGE {
                     let index = HEADER_LEN
@@ -169,13 +169,13 @@ async fn corrupted_responses_are_reported_as_malformed() {
         };
         let (proxy, mut logged_in) = connect_through_proxy(&bmc, suite, Box::new(rule)).await;
         assert!(run(&mut logged_in, DeviceCommand::VerifyPath).await.is_ok());
-        corrupt.store(true, Ordering::Relaxed);
+        should_corrupt.store(true, Ordering::Relaxed);
         let mut not_logged_in = device_at(proxy.address, suite);
         for device in [&mut logged_in, &mut not_logged_in] {
             let failure = run(device, DeviceCommand::Read).await.unwrap_err();
             assert!(matches!(failure, DeviceError::MalformedResponse { .. }), "{:?}: {failure:?}", bmc.kind);
         }
-        corrupt.store(false, Ordering::Relaxed);
+        should_corrupt.store(false, Ordering::Relaxed);
         assert_eq!(
             run(&mut logged_in, DeviceCommand::Read).await,
             Ok(DeviceResponse::Reading(DeviceReading::On)),
@@ -235,9 +235,9 @@ async fn power_command_is_not_retransmitted_while_the_bmc_is_silent() {
     silent.store(true, Ordering::Relaxed);
     let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
     assert!(matches!(failure, DeviceError::NoAnswer { .. }), "{failure:?}");
-    // Only encrypted datagrams matter, because the unencrypted pings and logins are harmless. After
-    // encryption, a power command and a query have the same length, so the test can only count them. The
-    // driver should send one command and a few queries, each accompanied by a request that checks whether the
+    // Only encrypted datagrams matter, because the unencrypted pings and logins are harmless. The test cannot
+    // tell an encrypted power command from an encrypted query, so it checks only the total number. The driver
+    // should send one command and a few queries, each accompanied by a request that checks whether the
     // session is still alive.
     let encrypted_count = dropped
         .lock()

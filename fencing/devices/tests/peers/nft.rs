@@ -62,7 +62,8 @@ async fn off_blocks_only_the_victim_and_on_unblocks_it() {
         "forwarded traffic to the victim must be blocked"
     );
 
-    // A second driver blocks and unblocks the neighbour in the same table, without affecting the first.
+    // A second driver blocks and unblocks a neighbouring host in the same table. The victim must stay
+    // blocked.
     let mut neighbour_device = nft_driver(&lab.ssh_settings(), &["10.0.0.3"]);
     assert_eq!(read_state(&mut neighbour_device).await, DeviceReading::On);
     assert_eq!(run(&mut neighbour_device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
@@ -166,8 +167,8 @@ fn run_on_gateway(lab: &Lab, command: DeviceCommand) -> Result<DeviceResponse, D
     })
 }
 
-/// Heartbeats must still pass after the neighbour caches are flushed, which requires ARP and IPv6 neighbour
-/// discovery to pass as well.
+/// The test flushes the ARP and IPv6 neighbour caches, so heartbeats pass only if the block also lets address
+/// resolution through.
 #[test]
 #[ignore = "needs root, openssh-server and nftables"]
 fn local_block_lets_only_heartbeats_through() {

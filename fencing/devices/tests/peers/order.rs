@@ -274,12 +274,12 @@ async fn driver_still_works_after_cancelled_commands() {
 #[ignore = "needs openipmi"]
 async fn delayed_duplicate_of_an_off_cannot_undo_a_later_on() {
     let bmc = Bmc::sim();
-    let hold_next = Arc::new(Mutex::new(false));
-    let held = Arc::new(Mutex::new(Vec::new()));
-    let release = Arc::new(Mutex::new(false));
-    let proxy_hold_next = Arc::clone(&hold_next);
-    let proxy_held = Arc::clone(&held);
-    let proxy_release = Arc::clone(&release);
+    let should_hold_next = Arc::new(Mutex::new(false));
+    let held_datagrams = Arc::new(Mutex::new(Vec::new()));
+    let should_release = Arc::new(Mutex::new(false));
+    let proxy_hold_next = Arc::clone(&should_hold_next);
+    let proxy_held = Arc::clone(&held_datagrams);
+    let proxy_release = Arc::clone(&should_release);
     let rule = move |direction: Direction, datagram: &[u8]| {
         if direction == Direction::ToBmc && std::mem::take(&mut *proxy_hold_next.lock().unwrap()) {
             proxy_held.lock().unwrap().push(datagram.to_vec());
@@ -295,26 +295,26 @@ async fn delayed_duplicate_of_an_off_cannot_undo_a_later_on() {
     let mut device = device_at(proxy.address, CipherSuite::Suite3);
     assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok());
 
-    *hold_next.lock().unwrap() = true;
+    *should_hold_next.lock().unwrap() = true;
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(held.lock().unwrap().len(), 1, "the proxy should be holding the first transmission");
+    assert_eq!(held_datagrams.lock().unwrap().len(), 1, "the proxy should be holding the first transmission");
     assert_eq!(bmc.calls("set power 0"), 1, "the retransmission should have reached the BMC");
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
 
-    *release.lock().unwrap() = true;
+    *should_release.lock().unwrap() = true;
     for _ in 0..3 {
         assert_eq!(
             run(&mut device, DeviceCommand::Read).await,
             Ok(DeviceResponse::Reading(DeviceReading::On))
         );
     }
-    assert!(held.lock().unwrap().is_empty(), "the delayed transmission should have been delivered");
+    assert!(held_datagrams.lock().unwrap().is_empty(), "the delayed transmission should have been delivered");
     assert_eq!(bmc.calls("set power 0"), 1);
     assert!(bmc.power_is_on());
 }
 
-/// The state after an off command whose first transmission was lost.
-struct LostOff {
+/// The result of an off command whose first transmission was lost, and the BMC and driver that ran it.
+struct LostCommandScenario {
     bmc: Bmc,
     outcome: Result<DeviceResponse, DeviceError>,
     device: IpmiDriver,
@@ -323,7 +323,7 @@ struct LostOff {
 
 /// Runs an off command and drops its first transmission. At that moment, `on_loss` can expire or extend the
 /// send deadline, which is the time until which the sender is known to have a quorum.
-async fn lose_first_transmission(on_loss: fn(&SendDeadline)) -> LostOff {
+async fn lose_first_transmission(on_loss: fn(&SendDeadline)) -> LostCommandScenario {
     let bmc = Bmc::sim();
     let drop_next = Arc::new(Mutex::new(false));
     let proxy_drop_next = Arc::clone(&drop_next);
@@ -342,7 +342,7 @@ async fn lose_first_transmission(on_loss: fn(&SendDeadline)) -> LostOff {
     *drop_next.lock().unwrap() = true;
     let warrant = Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() };
     let outcome = device.run(DeviceCommand::Off, warrant).await;
-    LostOff { bmc, outcome, device, _proxy: proxy }
+    LostCommandScenario { bmc, outcome, device, _proxy: proxy }
 }
 
 /// After an unanswered off command, the driver sends a query to find out whether the command was lost. The
@@ -350,7 +350,8 @@ async fn lose_first_transmission(on_loss: fn(&SendDeadline)) -> LostOff {
 #[tokio::test]
 #[ignore = "needs openipmi"]
 async fn safe_2_off_is_not_retransmitted_after_the_quorum_is_lost() {
-    let LostOff { bmc, outcome, mut device, _proxy } = lose_first_transmission(SendDeadline::expire).await;
+    let LostCommandScenario { bmc, outcome, mut device, _proxy } =
+        lose_first_transmission(SendDeadline::expire).await;
     assert_eq!(outcome, Err(DeviceError::Cancelled));
     assert_eq!(
         run(&mut device, DeviceCommand::Read).await,
@@ -366,7 +367,7 @@ async fn safe_2_off_is_not_retransmitted_after_the_quorum_is_lost() {
 #[tokio::test]
 #[ignore = "needs openipmi"]
 async fn lost_off_is_retransmitted_while_the_quorum_holds() {
-    let LostOff { bmc, outcome, device: _device, _proxy } =
+    let LostCommandScenario { bmc, outcome, device: _device, _proxy } =
         lose_first_transmission(|send_deadline| send_deadline.set(3)).await;
     assert_eq!(outcome, Ok(DeviceResponse::Acknowledged));
     assert_eq!(bmc.calls("set power 0"), 1);

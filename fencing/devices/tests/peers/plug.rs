@@ -158,8 +158,9 @@ async fn shelly_is_verified_with_digest_authentication() {
     assert!(matches!(check_path(&device_access).await, Err(DeviceError::WrongIdentity { .. })));
 }
 
-/// The driver sends a `Referer` header, which such a plug accepts. If the plug still does not respond, the
-/// error says which setting to change.
+/// A Tasmota plug whose HTTP API is disabled still answers requests with its own address in the `Referer`
+/// header, so the driver sends that header. If the plug does not respond even then, the error says which
+/// setting to change.
 #[tokio::test]
 async fn tasmota_with_a_disabled_http_api_is_handled() {
     let address = start_plug_with_headers(|_, head| {

@@ -23,7 +23,7 @@ async fn run(device: &mut impl FenceDriver, command: DeviceCommand) -> Result<De
 }
 
 /// Starts a fake Redfish service, and returns it together with a driver that is logged in to it.
-async fn logged_in() -> (FakeService, RedfishDriver) {
+async fn start_service_and_log_in() -> (FakeService, RedfishDriver) {
     let service = FakeService::start().await;
     let mut device = redfish_peers::device(service.address, None, "session", "secret", UUID);
     device.check_path(DEADLINE).await.unwrap();
@@ -31,7 +31,7 @@ async fn logged_in() -> (FakeService, RedfishDriver) {
 }
 
 #[tokio::test]
-async fn forgotten_session_is_replaced_regardless_of_the_response() {
+async fn expired_session_is_replaced_regardless_of_the_response() {
     for response in [
         "HTTP/1.1 401 Unauthorized\r\nTransfer-Encoding: chunked\r\n\r\n",
         "HTTP/1.1 401 Unauthorized\r\nContent-Length: 99\r\n\r\n{",
@@ -44,7 +44,7 @@ async fn forgotten_session_is_replaced_regardless_of_the_response() {
         "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}",
         "",
     ] {
-        let (service, mut device) = logged_in().await;
+        let (service, mut device) = start_service_and_log_in().await;
         service.set_quirk(Quirk::AnswersStaleToken(response));
         service.state().tokens.clear();
         assert_eq!(run(&mut device, DeviceCommand::Off).await, ACKNOWLEDGED, "{response:?}");
@@ -61,7 +61,7 @@ async fn session_that_expires_between_the_reading_and_the_command_is_replaced() 
         "HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\n<html>",
         "HTTP/1.1 200 OK\r\nContent-Length: 44\r\n\r\n{\"error\":{\"code\":\"Base.1.0.NoValidSession\"}}",
     ] {
-        let (service, mut device) = logged_in().await;
+        let (service, mut device) = start_service_and_log_in().await;
         run(&mut device, DeviceCommand::Read).await.unwrap();
         service.set_quirk(Quirk::AnswersStaleToken(response));
         service.state().tokens.clear();
@@ -72,7 +72,7 @@ async fn session_that_expires_between_the_reading_and_the_command_is_replaced() 
 
 #[tokio::test]
 async fn persistent_error_causes_only_one_extra_login() {
-    let (service, mut device) = logged_in().await;
+    let (service, mut device) = start_service_and_log_in().await;
     service.set_quirk(Quirk::Forbids("Base.1.8.InsufficientPrivilege"));
     for _ in 0..5 {
         assert!(matches!(
@@ -86,7 +86,7 @@ async fn persistent_error_causes_only_one_extra_login() {
 
 #[tokio::test]
 async fn fence_succeeds_without_repeating_slow_readings() {
-    let (service, mut device) = logged_in().await;
+    let (service, mut device) = start_service_and_log_in().await;
     service.set_quirk(Quirk::ReadsSlowly(Duration::from_millis(2500)));
     // The reading takes longer than the timeout of the path check, but the driver waits for it.
     device.check_path(Duration::from_secs(1)).await.unwrap();
@@ -97,7 +97,7 @@ async fn fence_succeeds_without_repeating_slow_readings() {
 
 #[tokio::test]
 async fn power_command_waits_for_a_pending_slow_reading() {
-    let (service, mut device) = logged_in().await;
+    let (service, mut device) = start_service_and_log_in().await;
     service.set_quirk(Quirk::ReadsSlowly(Duration::from_millis(2500)));
     assert!(run_within(&mut device, DeviceCommand::Read, Duration::from_millis(300)).await.is_err());
     assert_eq!(run(&mut device, DeviceCommand::Off).await, ACKNOWLEDGED);
@@ -114,7 +114,7 @@ async fn timeout_is_not_extended_for_a_service_that_never_responds() {
 
 #[tokio::test]
 async fn a_reading_is_repeated_after_a_server_error() {
-    let (service, mut device) = logged_in().await;
+    let (service, mut device) = start_service_and_log_in().await;
     service.set_quirk(Quirk::FailsReadings(2));
     assert_eq!(run(&mut device, DeviceCommand::Off).await, ACKNOWLEDGED);
     assert_eq!(service.state().logins, 1);
@@ -127,7 +127,7 @@ async fn power_command_is_retried_while_the_bmc_is_not_ready() {
         (400, "iLO.2.15.InvalidOperationForSystemState"),
         (409, "Base.1.18.ActionParameterValueConflict"),
     ] {
-        let (service, mut device) = logged_in().await;
+        let (service, mut device) = start_service_and_log_in().await;
         for command in [DeviceCommand::Off, DeviceCommand::On] {
             service.set_quirk(Quirk::NotReady(status, id));
             assert_eq!(run(&mut device, command).await, ACKNOWLEDGED, "{id}");
@@ -143,7 +143,7 @@ async fn error_explains_a_required_password_change_or_a_missing_licence() {
         ("Base.1.8.PasswordChangeRequired", "requires a new password"),
         ("SMC.1.0.OemLicenseNotPassed", "needs a licence"),
     ] {
-        let (service, mut device) = logged_in().await;
+        let (service, mut device) = start_service_and_log_in().await;
         service.set_quirk(Quirk::Forbids(id));
         let failure = device.check_path(DEADLINE).await.unwrap_err().to_string();
         assert!(failure.contains(remedy), "{failure}");
@@ -153,7 +153,7 @@ async fn error_explains_a_required_password_change_or_a_missing_licence() {
 #[tokio::test]
 async fn strict_headers_and_closed_connections_do_not_stop_a_fence() {
     for quirk in [Quirk::ChecksHeaders, Quirk::ClosesConnections] {
-        let (service, mut device) = logged_in().await;
+        let (service, mut device) = start_service_and_log_in().await;
         service.set_quirk(quirk);
         outcome::run_fence(&mut device, false).await;
         device.close(Instant::now() + DEADLINE).await;
@@ -192,7 +192,7 @@ async fn error_names_the_rejected_cipher_suite_for_every_status_code() {
 
 #[tokio::test]
 #[ignore = "needs pyghmi"]
-async fn only_a_safely_rejected_power_command_is_retried() {
+async fn power_command_is_retried_only_if_it_had_no_effect() {
     let bmc = Bmc::pyghmi();
     let mut device = bmc.device(CipherSuite::Suite17);
     // The IPMI completion codes mean "out of space", "initialization in progress" and "timeout".

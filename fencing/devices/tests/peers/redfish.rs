@@ -186,8 +186,8 @@ async fn fence_takes_four_requests() {
     assert_eq!(requests, [4; 4]);
 }
 
-/// SAFE-4: a power command may use a reading that has timed out and completed later, but that reading must
-/// still show the configured UUID.
+/// SAFE-4: a power command first reads the system to verify its UUID. If an earlier reading has timed out and
+/// its response arrives late, the command uses that response, which must also show the configured UUID.
 #[tokio::test]
 async fn power_command_reuses_a_pending_reading() {
     for (uuid, requests) in [(UUID, 2), (OTHER_UUID, 1)] {
@@ -321,7 +321,7 @@ async fn driver_uses_basic_authentication_if_sessions_are_refused() {
 }
 
 #[tokio::test]
-async fn power_command_is_retried_if_it_follows_the_last_one_too_soon() {
+async fn power_command_is_retried_if_the_bmc_asks_to_try_again() {
     let service = FakeService::start().await;
     service.set_quirk(Quirk::RefusesFirstCommand);
     assert_eq!(
@@ -491,7 +491,8 @@ async fn already_in_state_requires_a_matching_reading() {
     service.state().power = "Off";
     service.set_quirk(Quirk::RefusesCommands(404));
     assert!(matches!(run(&mut device, DeviceCommand::Off).await, Err(DeviceError::Refused { .. })));
-    // After these statuses, the command may still have been passed on, so they do not count as a refusal.
+    // With these statuses, the service may still execute the command, so the driver must not report a
+    // refusal.
     for status in [502, 503, 504, 408] {
         service.set_quirk(Quirk::RefusesCommands(status));
         assert!(

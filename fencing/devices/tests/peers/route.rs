@@ -53,7 +53,8 @@ async fn off_blocks_only_the_victim_and_on_unblocks_it() {
             );
         }
 
-        // A second driver blocks and unblocks the neighbour in the same table, without affecting the first.
+        // A second driver blocks and unblocks a neighbouring host in the same table. The victim must stay
+        // blocked.
         let mut neighbour_device = route_driver(&lab.ssh_settings(), &["10.0.0.3"]);
         assert_eq!(run(&mut neighbour_device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
         assert_eq!(read_state(&mut neighbour_device).await, DeviceReading::Off);
@@ -145,8 +146,8 @@ async fn safe_4_earlier_rule_for_one_type_of_service_does_not_read_off() {
         let tos_arrives = |timeout| {
             tos_datagram_arrives(&lab.victim, "10.0.0.2:900", &lab.gateway, "10.0.0.1:900", timeout)
         };
-        // This also fills the victim's ARP cache. The gateway does not answer the victim's ARP requests while
-        // the block is in place.
+        // Sending a datagram now also fills the victim's ARP cache. The rest of the test needs that cache
+        // entry, because the gateway ignores the victim's ARP requests while the victim is blocked.
         assert!(tos_arrives(DELIVERY_TIMEOUT));
         assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
         assert!(!tos_arrives(BLOCKED_TIMEOUT));

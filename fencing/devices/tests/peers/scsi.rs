@@ -117,19 +117,19 @@ async fn fenced_host_cannot_register_again_before_it_reboots() {
     register(&b, &units, incarnation(1, 1)).await;
     let luns = [units[0].name.clone()];
     let config = ScsiConfig::new(reservations(&luns), CLUSTER, HostId::new(0).unwrap());
-    let mut restarted = ScsiDriver::new(
+    let mut restarted_driver = ScsiDriver::new(
         config,
         Some(FenceSender { incarnation: incarnation(0, 2), is_first_since_boot: false }),
         a.clone(),
     );
-    let error = run(&mut restarted, DeviceCommand::On, Some(incarnation(0, 2))).await.unwrap_err();
+    let error = run(&mut restarted_driver, DeviceCommand::On, Some(incarnation(0, 2))).await.unwrap_err();
     assert!(error.to_string().contains("Reboot this host"), "{error}");
     assert!(!a.can_write(0));
     // If the key is still registered, the agent was only restarted. No write was rejected, so no reboot is
     // needed.
     register(&a, &units, incarnation(0, 2)).await;
     assert_eq!(
-        run(&mut restarted, DeviceCommand::On, Some(incarnation(0, 2))).await,
+        run(&mut restarted_driver, DeviceCommand::On, Some(incarnation(0, 2))).await,
         Ok(DeviceResponse::Acknowledged)
     );
 }
@@ -159,18 +159,18 @@ async fn path_check_requires_a_reservation_and_the_senders_key() {
 /// SAFE-4: the driver checks the identity of the logical unit behind each path before it uses the path.
 #[tokio::test]
 #[ignore = "needs root and tgt"]
-async fn path_to_another_logical_unit_gets_no_command() {
+async fn no_change_is_sent_to_the_wrong_logical_unit() {
     let (_tgt, units) = Tgt::start(2);
     // The kernel has cached the name of a logical unit, but the path now leads to a different one.
-    let swapped = [LogicalUnit { name: units[1].name.clone(), ..units[0].clone() }];
-    let a = Host::new("a", &swapped, 1);
+    let mislabelled_units = [LogicalUnit { name: units[1].name.clone(), ..units[0].clone() }];
+    let a = Host::new("a", &mislabelled_units, 1);
     let commands_sent = Arc::new(AtomicU64::new(0));
     let hook_count = Arc::clone(&commands_sent);
     let before_change = Arc::new(move || {
         hook_count.fetch_add(1, Ordering::SeqCst);
     });
     let a = Host { before_change, ..a };
-    let mut local_driver = device(&a, &swapped, 0, incarnation(0, 1));
+    let mut local_driver = device(&a, &mislabelled_units, 0, incarnation(0, 1));
     for command in [DeviceCommand::On, DeviceCommand::Read, DeviceCommand::VerifyPath] {
         let error = run(&mut local_driver, command, Some(incarnation(0, 1))).await.unwrap_err();
         assert!(
@@ -288,8 +288,9 @@ async fn stopped_target_and_missing_disk_are_reported() {
     ));
     let unknown_unit =
         [LogicalUnit { name: "naa.6001405ffffffffffffffffffffffff1".into(), ..units[0].clone() }];
-    let mut missing = device(&a, &unknown_unit, 0, incarnation(0, 1));
-    let message = run(&mut missing, DeviceCommand::VerifyPath, None).await.unwrap_err().to_string();
+    let mut missing_disk_driver = device(&a, &unknown_unit, 0, incarnation(0, 1));
+    let message =
+        run(&mut missing_disk_driver, DeviceCommand::VerifyPath, None).await.unwrap_err().to_string();
     assert!(message.contains("no path to the disk naa.6001405fff"), "{message}");
 }
 
@@ -300,8 +301,8 @@ async fn safe_2_quorum_is_checked_before_each_scsi_command() {
     let (_tgt, units) = Tgt::start(1);
     let a = Host::new("a", &units, 2);
     let send_deadline = SendDeadline::new(u64::MAX, || 0);
-    let sent = Arc::new(AtomicU64::new(0));
-    let hook_count = Arc::clone(&sent);
+    let commands_sent = Arc::new(AtomicU64::new(0));
+    let hook_count = Arc::clone(&commands_sent);
     let hook_send_deadline = send_deadline.clone();
     let a = Host {
         before_change: Arc::new(move || {
@@ -318,7 +319,7 @@ async fn safe_2_quorum_is_checked_before_each_scsi_command() {
         ..(Instant::now() + DEADLINE).into()
     };
     assert_eq!(local_driver.run(DeviceCommand::On, warrant).await, Err(DeviceError::Cancelled));
-    assert_eq!(sent.load(Ordering::SeqCst), 1);
+    assert_eq!(commands_sent.load(Ordering::SeqCst), 1);
 }
 
 /// Returns the logical units in `PALISADE_ISCSI`, which has the form `PORTAL,IQN,LUN[,LUN...]`.
@@ -347,7 +348,7 @@ fn clear_registrations(units: &[LogicalUnit]) {
 
 #[tokio::test]
 #[ignore = "needs LIO: `cargo lab guests scsi` runs it"]
-async fn lio_off_blocks_every_path_of_the_named_incarnation_only() {
+async fn lio_off_blocks_all_paths_of_only_the_targeted_incarnation() {
     let units = lio_units();
     clear_registrations(&units);
     let a = Host::new("a", &units, 2);

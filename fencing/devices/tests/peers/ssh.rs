@@ -93,17 +93,17 @@ async fn login_without_a_shell_or_without_root_is_reported() {
 struct HoldingProxy {
     address: SocketAddr,
     /// While this is true, the client's data is not forwarded.
-    held: watch::Sender<bool>,
+    is_holding: watch::Sender<bool>,
     /// Becomes true when sshd has closed a connection.
-    closed: watch::Receiver<bool>,
+    is_closed: watch::Receiver<bool>,
 }
 
 impl HoldingProxy {
     async fn new() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (held, hold_receiver) = watch::channel(false);
-        let (closed_sender, closed) = watch::channel(false);
+        let (is_holding, hold_receiver) = watch::channel(false);
+        let (closed_sender, is_closed) = watch::channel(false);
         tokio::spawn(async move {
             loop {
                 let (client, _) = listener.accept().await.unwrap();
@@ -115,7 +115,7 @@ impl HoldingProxy {
                 tokio::spawn(async move {
                     let mut buffer = vec![0; 65536];
                     while let Ok(len @ 1..) = client_reader.read(&mut buffer).await {
-                        hold_receiver.wait_for(|held| !held).await.unwrap();
+                        hold_receiver.wait_for(|is_holding| !is_holding).await.unwrap();
                         drop(server_writer.write_all(&buffer[..len]).await);
                     }
                 });
@@ -125,7 +125,7 @@ impl HoldingProxy {
                 });
             }
         });
-        Self { address, held, closed }
+        Self { address, is_holding, is_closed }
     }
 }
 
@@ -141,9 +141,10 @@ async fn safe_2_command_that_arrives_after_its_deadline_is_not_executed() {
     let mut proxy = HoldingProxy::new().await;
     write_known_hosts(&lab, "known_proxy", proxy.address);
     let mut delayed_device = device(&lab.ssh_settings_at(proxy.address, "id", "known_proxy"));
-    *HOLD_SENDER.lock().unwrap() = Some(proxy.held.clone());
-    // The driver checks the quorum for the second time right before it sends the command. Each check reads
-    // the clock below, so its second call makes the proxy hold back the driver's data.
+    *HOLD_SENDER.lock().unwrap() = Some(proxy.is_holding.clone());
+    // The driver checks the quorum twice: when it starts, and right before it sends the command. Each check
+    // calls the clock function below. On the second call, that function makes the proxy hold back the
+    // driver's data.
     let send_deadline = SendDeadline::new(1, || {
         if WAS_CHECKED.swap(true, Ordering::SeqCst) {
             HOLD_SENDER.lock().unwrap().as_ref().unwrap().send_replace(true);
@@ -154,9 +155,9 @@ async fn safe_2_command_that_arrives_after_its_deadline_is_not_executed() {
         Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + Duration::from_secs(3)).into() };
     let failure = delayed_device.run(DeviceCommand::Off, warrant).await.unwrap_err();
     assert!(matches!(failure, DeviceError::NoAnswer { .. }), "{failure}");
-    assert!(*proxy.held.borrow(), "the proxy should be holding the command");
-    proxy.held.send_replace(false);
-    proxy.closed.wait_for(|closed| *closed).await.unwrap();
+    assert!(*proxy.is_holding.borrow(), "the proxy should be holding the command");
+    proxy.is_holding.send_replace(false);
+    proxy.is_closed.wait_for(|is_closed| *is_closed).await.unwrap();
     assert_eq!(read_state(&mut device(&lab.ssh_settings())).await, DeviceReading::On);
 }
 

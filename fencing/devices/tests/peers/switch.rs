@@ -107,8 +107,8 @@ async fn port_is_disabled_and_enabled_with_each_kind_of_login() {
 #[ignore = "needs root and snmpd"]
 async fn safe_4_enabled_port_without_a_link_reads_on() {
     let _switch = start_switch().await;
-    let mut far_end = port_driver(SNMPD_ADDRESS, "far1", "host-c", &community_login("writer"));
-    assert_eq!(run(&mut far_end, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    let mut far_end_driver = port_driver(SNMPD_ADDRESS, "far1", "host-c", &community_login("writer"));
+    assert_eq!(run(&mut far_end_driver, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     let mut device = writable_driver(SNMPD_ADDRESS);
     wait_for_link_loss("sw1");
     assert_eq!(run(&mut device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::On)));

@@ -84,13 +84,13 @@ async fn run(device: &mut impl FenceDriver, command: DeviceCommand) -> Result<De
 }
 
 /// Returns how many bytes or datagrams the device sends for one reading.
-async fn measure_reading(device: &mut impl FenceDriver, is_warm: bool, faults: &FaultState) -> usize {
+async fn measure_response_size(device: &mut impl FenceDriver, is_warm: bool, faults: &FaultState) -> usize {
     if is_warm {
         assert!(run(device, DeviceCommand::VerifyPath).await.is_ok());
     }
-    let before = faults.passed();
+    let before = faults.forwarded_count();
     assert_eq!(run(device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::On)));
-    faults.passed() - before
+    faults.forwarded_count() - before
 }
 
 /// The acceptable errors for garbage and for truncated responses. The errors differ between drivers, because
@@ -113,7 +113,7 @@ async fn check_stream_faults<D: FenceDriver>(
 ) {
     for is_warm in [false, true] {
         let relay = StreamRelay::start(listen_at, peer).await;
-        let half_size = measure_reading(&mut device(&relay.endpoint), is_warm, &relay.faults).await / 2;
+        let half_size = measure_response_size(&mut device(&relay.endpoint), is_warm, &relay.faults).await / 2;
         drop(relay);
         let table: [FaultCase; 7] = [
             FaultCase::new(Fault::Closed, LONG_TIMEOUT, &["unreachable"]),
@@ -198,9 +198,10 @@ async fn check_datagram_faults<D: FenceDriver>(
         let (_proxy, faults, address) = start_proxy(peer).await;
         let half_size = loop {
             let started = Instant::now();
-            let size = measure_reading(&mut device(address), is_warm, &faults).await;
-            // If the device was slow, it has also answered retransmissions, and half of the count could be
-            // enough for a complete reading. Measure again in that case.
+            let size = measure_response_size(&mut device(address), is_warm, &faults).await;
+            // If the reading was slow, the driver has retransmitted requests, and `size` includes duplicate
+            // responses. Half of that many datagrams could be enough for a complete reading, so measure
+            // again.
             if started.elapsed() < MIN_RETRANSMIT_DELAY {
                 break size / 2;
             }
@@ -223,8 +224,8 @@ async fn check_datagram_faults<D: FenceDriver>(
                 assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok(), "{kind}");
             }
             assert_commands_fail(kind, case, &mut device, async |device| {
-                // A driver resumes an incomplete login, so the responses to three commands could add up to a
-                // complete login. Use a new driver for each command.
+                // A driver continues an incomplete login during its next command, so it could finish logging
+                // in although each command gets only a few responses. Use a new driver for each command.
                 if !is_warm && matches!(case.fault, Fault::StallAfter(_)) {
                     *device = new_device();
                 }

@@ -33,7 +33,7 @@ impl DeviceAttempt {
             AttemptStep::ReadBeforeSwitch => self.handle_reading_before_switch(answer, sent_at, now),
             AttemptStep::Switch => {
                 if answer.as_ref().is_err_and(may_have_acted) {
-                    self.record_unanswered_switch(step, dispatch, now);
+                    self.record_unanswered_order(step, dispatch, now);
                 }
                 // A device that cannot be reached is read before it gets the next order.
                 self.must_read_first |= matches!(answer, Err(DeviceError::NotSent { .. }));
@@ -54,8 +54,8 @@ impl DeviceAttempt {
         self.device.read_off_before_fence = false;
     }
 
-    /// Returns how long the readings must stay `off`. `may_be_false_off` is set if no other evidence confirms
-    /// the first of these readings.
+    /// Returns how long the device must keep reading `off`. `may_be_false_off` is true if no other evidence
+    /// confirms the device's first `off`.
     fn required_off_duration(&self, may_be_false_off: bool) -> Duration {
         let false_off_margin = if self.device.needs_second_reading {
             SECOND_READING_DELAY
@@ -86,7 +86,7 @@ impl DeviceAttempt {
                 extract_reading(&response).unwrap_or(DeviceReading::Unknown)
             }
             Err(error) if self.failed_reading_ends_try() => {
-                self.charge_extra_tries(now.since(sent_at));
+                self.count_extra_failed_tries(now.since(sent_at));
                 self.fail_try(AttemptFailure::Failed(error), now);
                 return None;
             }
@@ -100,7 +100,7 @@ impl DeviceAttempt {
         if reading == DeviceReading::On {
             self.record_on_reading();
         }
-        self.off_since = None;
+        self.off_streak = None;
         if self.goal != SwitchGoal::Off(FenceStartMode::OnlyIfOff) {
             self.schedule(AttemptStep::Switch, now);
             return None;
@@ -131,7 +131,7 @@ impl DeviceAttempt {
     /// Counts a slow, failed reading as several failed tries: one for each `answer_timeout` that it took.
     /// Otherwise, a device that hangs would delay the fence by the long `slow_reading_timeout` once per try.
     /// The caller counts one of these tries with [`Self::fail_try`], so this function adds only the rest.
-    fn charge_extra_tries(&mut self, waited: Duration) {
+    fn count_extra_failed_tries(&mut self, waited: Duration) {
         if self.device.slow_reading_timeout <= self.device.answer_timeout {
             return;
         }
@@ -143,21 +143,23 @@ impl DeviceAttempt {
 
     fn handle_off_before_switch(&mut self, now: Time) {
         let may_be_false_off = self.switches_power() && !self.device.read_off_before_fence;
-        let is_first_off = self.off_since.is_none();
+        let is_first_off = self.off_streak.is_none();
         if is_first_off {
-            self.off_since = Some((now, self.required_off_duration(may_be_false_off)));
+            self.off_streak = Some((now, self.required_off_duration(may_be_false_off)));
         }
-        let relies_on_reading = match self.goal {
-            // This mode must not power off a running host, which a single false `off` would cause.
+        let must_confirm_off = match self.goal {
+            // This mode must never power off a running host. If it trusted a single `off` that was false, it
+            // would send the order while the host is running.
             SwitchGoal::Off(FenceStartMode::OnlyIfOff) => {
                 !mutant::is_active(Mutant::SendOrderAfterSingleOffReading)
             }
-            // A host that was off before the order is not powered on afterwards, and does not count against
-            // the limit on fences. A single false `off` must not lead to that conclusion.
+            // If the host was already off before the order, it is not powered on again after the fence, and
+            // does not count against the cluster's limit on fences. A single false `off` must not cause a
+            // running host to be treated that way.
             SwitchGoal::Off(FenceStartMode::ReadFirst | FenceStartMode::OnlyAfterReading) => true,
             SwitchGoal::Off(FenceStartMode::CutAtOnce) | SwitchGoal::On => false,
         };
-        if is_first_off && may_be_false_off && relies_on_reading {
+        if is_first_off && may_be_false_off && must_confirm_off {
             self.schedule(AttemptStep::ReadBeforeSwitch, now.after(MAX_FALSE_OFF_DURATION));
         } else {
             self.schedule(AttemptStep::Switch, now);
@@ -186,7 +188,7 @@ impl DeviceAttempt {
         }
         if !was_already_in_state && self.device.min_off_time > Duration(0) {
             // SAFE-4: the outlet may have been on since its last reading, so `min_off_time` starts again.
-            self.off_since = None;
+            self.off_streak = None;
         }
         let read_back = ReadBack {
             was_already_in_state,
@@ -271,25 +273,30 @@ impl DeviceAttempt {
         let is_credible = is_first_reading
             && (read_back.was_on || self.device.read_off_before_fence || self.device.verifies_own_commands);
         let required_duration = self.required_off_duration(!is_credible);
-        let (off_since, required_duration) = *self.off_since.get_or_insert((now, required_duration));
-        let confirmed_at = off_since.after(required_duration);
+        let (off_since, required_duration) = *self.off_streak.get_or_insert((now, required_duration));
+        let confirmable_at = off_since.after(required_duration);
 
-        let is_second_off = previous_reading == Some(DeviceReading::Off)
+        let has_enough_off_readings = previous_reading == Some(DeviceReading::Off)
             || (is_first_reading && self.device.verifies_own_commands)
             || mutant::is_active(Mutant::AcceptSingleOffReadingAsProof);
         // Compare `sent_at` rather than `now`, because the device may have sampled its state as soon as the
         // request was sent.
-        let has_lasted_long_enough = required_duration == Duration(0) || sent_at >= confirmed_at;
-        if is_second_off && has_lasted_long_enough {
+        let has_lasted_long_enough = required_duration == Duration(0) || sent_at >= confirmable_at;
+        if has_enough_off_readings && has_lasted_long_enough {
             return None;
         }
 
         let pause = if self.switches_power() { Duration(required_duration.0 / 4) } else { required_duration };
         let next_at = now.after(pause);
         let round_trip = now.since(sent_at);
-        // Only a reading that is sent at or after `confirmed_at` completes the proof. Skip an earlier reading
-        // if it would still be in flight then, because it would delay the decisive one.
-        if next_at.after(round_trip) <= confirmed_at { Some(next_at) } else { Some(confirmed_at.max(now)) }
+        // Only a reading that is sent at or after `confirmable_at` can confirm that the device is off. Do not
+        // start an earlier reading that would still be in flight at that time, because the confirming reading
+        // would have to wait for it.
+        if next_at.after(round_trip) <= confirmable_at {
+            Some(next_at)
+        } else {
+            Some(confirmable_at.max(now))
+        }
     }
 
     /// Handles a read-back that does not show the target state. `reading` is `None` if the read failed.
@@ -300,7 +307,7 @@ impl DeviceAttempt {
         sent_at: Time,
         now: Time,
     ) -> Option<AttemptEvent> {
-        self.off_since = None;
+        self.off_streak = None;
         // The host is on, even if an earlier reading said otherwise. The acknowledged order will therefore
         // cut it off, and counts as having switched the device.
         self.has_switched |= reading == Some(DeviceReading::On) && !read_back.was_already_in_state;

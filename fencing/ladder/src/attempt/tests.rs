@@ -1,7 +1,8 @@
 //! Tests the state machine for a single device, with scripted answers and a simulated clock.
 //!
 //! An *order* is a command that switches the device, and a *read-back* is a reading after the order. A *false
-//! off* is a brief report of `off` from a management controller (BMC) whose host is still running.
+//! off* is a brief report of `off` from a management controller (BMC) whose host is still running. A *proof*
+//! is the conclusion, drawn from the read-backs, that the host is off.
 
 use super::*;
 use crate::{DeviceIdentity, VerifiedFencePath};
@@ -137,15 +138,18 @@ fn only_a_read_back_of_the_target_state_reaches_the_goal() {
 fn an_answer_to_another_attempt_changes_nothing() {
     for step in ["look first", "only if off", "off", "read back"] {
         let mut attempt = attempt_at_step(step);
-        let number = attempt.attempt_number();
+        let attempt_number = attempt.attempt_number();
         let state_before = attempt.state().clone();
         for command in [DeviceCommand::Off, DeviceCommand::On, DeviceCommand::Read, DeviceCommand::VerifyPath]
         {
             for (_, answer) in all_answers() {
-                assert_eq!(attempt.handle_answer(command, number + 1, answer.clone(), NOW), None);
-                assert_eq!(attempt.handle_answer(command, number.wrapping_sub(1), answer.clone(), NOW), None);
-                if !attempt.awaits_answer(command, number) {
-                    assert_eq!(attempt.handle_answer(command, number, answer, NOW), None);
+                assert_eq!(attempt.handle_answer(command, attempt_number + 1, answer.clone(), NOW), None);
+                assert_eq!(
+                    attempt.handle_answer(command, attempt_number.wrapping_sub(1), answer.clone(), NOW),
+                    None
+                );
+                if !attempt.awaits_answer(command, attempt_number) {
+                    assert_eq!(attempt.handle_answer(command, attempt_number, answer, NOW), None);
                 }
             }
         }
@@ -243,11 +247,11 @@ fn intermediate_readings_do_not_delay_the_proof() {
         let mut attempt =
             DeviceAttempt::new(device, SwitchGoal::Off(FenceStartMode::CutAtOnce), 0, NOW, Time(100_000));
         let mut now = NOW;
-        let mut requested_at = Vec::new();
+        let mut reading_times = Vec::new();
         while let Some(order) = attempt.poll_order(now) {
             let answer = match order.command {
                 DeviceCommand::Read => {
-                    requested_at.push(now);
+                    reading_times.push(now);
                     DeviceResponse::Reading(DeviceReading::Off)
                 }
                 DeviceCommand::Off | DeviceCommand::On | DeviceCommand::VerifyPath => {
@@ -258,11 +262,11 @@ fn intermediate_readings_do_not_delay_the_proof() {
             attempt.handle_answer(order.command, order.attempt, Ok(answer), now);
             now = attempt.next_wakeup().unwrap_or(now);
         }
-        assert_eq!((describe_state(&attempt), requested_at.len()), ("REACHED", readings), "{latency_ms} ms");
-        let first_answered = requested_at[0].after(Duration(latency_ms));
+        assert_eq!((describe_state(&attempt), reading_times.len()), ("REACHED", readings), "{latency_ms} ms");
+        let first_answered_at = reading_times[0].after(Duration(latency_ms));
         assert_eq!(
-            requested_at.last(),
-            Some(&first_answered.after(MAX_FALSE_OFF_DURATION)),
+            reading_times.last(),
+            Some(&first_answered_at.after(MAX_FALSE_OFF_DURATION)),
             "{latency_ms} ms"
         );
     }
@@ -304,10 +308,15 @@ fn a_false_off_does_not_count_as_already_off() {
 fn a_device_is_tried_exactly_max_tries_times() {
     let mut attempt = new_attempt(SwitchGoal::Off(FenceStartMode::CutAtOnce));
     let mut now = NOW;
-    for number in 1..=2 {
+    for attempt_number in 1..=2 {
         let order = attempt.poll_order(now).unwrap();
-        assert_eq!((order.command, order.attempt), (DeviceCommand::Off, number));
-        attempt.handle_answer(order.command, number, Err(DeviceError::Refused { code: "0xc0".into() }), now);
+        assert_eq!((order.command, order.attempt), (DeviceCommand::Off, attempt_number));
+        attempt.handle_answer(
+            order.command,
+            attempt_number,
+            Err(DeviceError::Refused { code: "0xc0".into() }),
+            now,
+        );
         now = now.after(RETRY_DELAY);
     }
     assert_eq!(
@@ -343,7 +352,7 @@ fn an_acknowledgement_without_a_reading_is_reported_as_unverified() {
 
 /// SAFE-8: only an order that may have cut the power counts against the limit on fences.
 #[test]
-fn power_counts_as_cut_unless_it_was_off_before() {
+fn an_order_counts_as_a_power_cut_unless_the_host_was_off() {
     let counts_as_cut = |start_mode,
                          first_reading: Option<DeviceReading>,
                          order_answer: Result<DeviceResponse, DeviceError>| {

@@ -2,7 +2,8 @@
 //!
 //! The property tests at the end check the central rule: the fence proves that a host is off only if the
 //! device reports `off` after it has answered the *order*, which is the command to switch off. The *budget*
-//! is the cluster's limit on the number of hosts that it may cut off in a short time.
+//! is the cluster's limit on the number of hosts that it may cut off in a short time. A plan groups the
+//! devices into *levels*, which are tried in sequence, and a *run* is one pass through all levels.
 
 use super::*;
 use crate::attempt::{RETRY_DELAY, SETTLE_DEADLINE_FACTOR};
@@ -144,8 +145,8 @@ fn the_kind_of_proof_matches_the_effect_of_the_devices() {
     }
 }
 
-/// The fence also reports when an unanswered order to switch on can no longer take effect. Until then, that
-/// order could undo a later fence.
+/// Also checks `settles_at`, the time after which an unanswered order to switch on can no longer take effect.
+/// Before that time, the order could switch on a host that a later fence has cut off.
 #[test]
 fn a_restore_switches_every_device_on() {
     let mut fence = Fence::for_restore(
@@ -252,7 +253,7 @@ fn a_withdrawn_order_is_due_again_after_a_pause() {
 }
 
 #[test]
-fn power_is_restored_only_after_an_unanswered_order_has_settled() {
+fn power_is_not_restored_while_an_unanswered_order_may_take_effect() {
     let mut fence = Fence::new(victim(), plan(&[&[1]]), Time(0));
     assert!(!fence.begin_restore(Time(0)), "not before a proof");
     let _lost = fence.poll_order(Time(0)).unwrap();
@@ -266,15 +267,15 @@ fn power_is_restored_only_after_an_unanswered_order_has_settled() {
     let Some(FenceOutcome::Proven(proof)) = fence.poll_outcome() else { panic!() };
     assert!(proof.counts_against_budget(), "the lost off may have cut it");
     assert!(fence.begin_restore(Time(4120)));
-    let settled = Time(4000).after(ANSWER_TIMEOUT.times(SETTLE_DEADLINE_FACTOR));
-    assert_eq!((fence.poll_order(Time(4120)), fence.next_wakeup()), (None, Some(settled)));
-    let on = fence.poll_order(settled).unwrap();
+    let settles_at = Time(4000).after(ANSWER_TIMEOUT.times(SETTLE_DEADLINE_FACTOR));
+    assert_eq!((fence.poll_order(Time(4120)), fence.next_wakeup()), (None, Some(settles_at)));
+    let on = fence.poll_order(settles_at).unwrap();
     assert_eq!(on.command, DeviceCommand::On);
-    answer(&mut fence, on, Ok(DeviceResponse::Acknowledged), settled);
-    let read = fence.poll_order(settled).unwrap();
-    answer(&mut fence, read, Ok(DeviceResponse::Reading(DeviceReading::On)), settled);
+    answer(&mut fence, on, Ok(DeviceResponse::Acknowledged), settles_at);
+    let read = fence.poll_order(settles_at).unwrap();
+    answer(&mut fence, read, Ok(DeviceResponse::Reading(DeviceReading::On)), settles_at);
     assert_eq!(fence.poll_outcome(), Some(FenceOutcome::AccessRestored { device: DeviceId(1) }));
-    assert!(fence.is_done() && fence.poll_order(settled).is_none());
+    assert!(fence.is_done() && fence.poll_order(settles_at).is_none());
 }
 
 /// A slow device may queue its orders, and a duplicate order could switch the host off again after it has
@@ -318,13 +319,13 @@ fn a_plan_with_stay_off_does_not_restore_the_power() {
 fn an_abandoned_fence_lists_the_orders_to_cancel() {
     let mut fence = Fence::new(victim(), plan(&[&[1, 2]]), Time(0));
     let order = fence.poll_order(Time(0)).unwrap();
-    let settled_at = Time(7).after(ANSWER_TIMEOUT.times(SETTLE_DEADLINE_FACTOR));
-    let expected = AbandonedFence { victim: victim(), in_flight: vec![order.device], settles_at: settled_at };
+    let settles_at = Time(7).after(ANSWER_TIMEOUT.times(SETTLE_DEADLINE_FACTOR));
+    let expected = AbandonedFence { victim: victim(), in_flight: vec![order.device], settles_at };
     assert_eq!(fence.abandon(Time(7)), expected);
 }
 
-/// SAFE-8: if the quorum is lost between an order and its answer, the next fence finds the host already off.
-/// The first fence therefore has to count against the budget.
+/// SAFE-8: a fence is abandoned if the quorum is lost between an order and its answer. The next fence then
+/// finds the host already off and costs no budget, so the abandoned fence has to count instead.
 #[test]
 fn an_order_in_flight_counts_as_possibly_having_cut_the_power() {
     let mut fence =
@@ -343,8 +344,8 @@ fn an_order_in_flight_counts_as_possibly_having_cut_the_power() {
 enum CallerAction {
     Wait(u64),
     Poll,
-    /// Answers an earlier command, even one that has timed out. The fields are how many commands ago it was
-    /// polled, and a code for [`answer_for_code`].
+    /// Answers an earlier command, even one that has timed out. The first field selects the command, counting
+    /// back from the most recent one. The second is a code for [`answer_for_code`].
     Answer(usize, u8),
     Withdraw,
 }
@@ -416,18 +417,21 @@ proptest! {
                 let proving_devices: Vec<u16> = readings.iter().map(|reading| reading.device.0).collect();
                 prop_assert!(levels.contains(&proving_devices), "a whole level");
                 for reading in readings {
-                    let log_positions = |command: DeviceCommand, wanted_label: &str| {
+                    let log_positions = |command: DeviceCommand, expected_label: &str| {
                         log.iter().enumerate().filter(move |(_, (order, label))| {
                             order.device == reading.device && order.attempt == reading.attempt
-                                && order.command == command && *label == wanted_label
+                                && order.command == command && *label == expected_label
                         }).map(|(position, _)| position).collect::<Vec<_>>()
                     };
-                    let answered = log_positions(DeviceCommand::Off, "good");
-                    prop_assert!(!answered.is_empty());
-                    let sent = log_positions(DeviceCommand::Read, "sent");
-                    let read = log_positions(DeviceCommand::Read, "good");
-                    prop_assert!(sent.iter().any(|sent| sent > &answered[0]) , "read sent after the answer to the off");
-                    prop_assert!(read.iter().any(|read| read > &answered[0]));
+                    let order_answers = log_positions(DeviceCommand::Off, "good");
+                    prop_assert!(!order_answers.is_empty());
+                    let read_requests = log_positions(DeviceCommand::Read, "sent");
+                    let off_readings = log_positions(DeviceCommand::Read, "good");
+                    prop_assert!(
+                        read_requests.iter().any(|position| position > &order_answers[0]),
+                        "read sent after the answer to the off"
+                    );
+                    prop_assert!(off_readings.iter().any(|position| position > &order_answers[0]));
                 }
             }
         }
@@ -506,8 +510,8 @@ fn fence_slow_device(reading_time: Duration, slow_reading_timeout: Duration) -> 
 
 #[test]
 fn a_fence_succeeds_if_readings_stay_within_the_slow_reading_timeout() {
-    for (limit, longest) in [(60, 59), (12, 11)] {
-        for seconds in 1..=longest {
+    for (limit, max_reading_secs) in [(60, 59), (12, 11)] {
+        for seconds in 1..=max_reading_secs {
             let (outcome, _) = fence_slow_device(Duration::secs(seconds), Duration::secs(limit));
             assert!(matches!(outcome, FenceOutcome::Proven(_)), "{seconds} s: {outcome:?}");
         }

@@ -1,4 +1,5 @@
-//! Tests replay protection, the numbering of requests and the counting of transmissions, without a BMC.
+//! Tests replay protection, the numbering of requests and the counting of transmissions, without a BMC. A
+//! test prefix such as `safe_7` refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use std::collections::BTreeSet;
 

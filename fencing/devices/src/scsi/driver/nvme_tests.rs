@@ -218,7 +218,7 @@ async fn run(
     driver.run(command, Warrant { target_incarnation: Some(target), ..deadline.into() }).await
 }
 
-/// Registers `sender` on its own paths, and checks that it then has access.
+/// Registers the key of `sender` on the given paths, and checks that `sender` then has access.
 async fn register(disk: &FakeNamespace, paths: &[u8], sender: Incarnation) {
     let mut own_driver = driver(disk, paths, sender.host.number(), sender);
     assert_eq!(run(&mut own_driver, DeviceCommand::On, sender).await, Ok(DeviceResponse::Acknowledged));
@@ -306,7 +306,7 @@ async fn a_host_cannot_register_with_the_identifier_of_another_host() {
 
 /// SAFE-4: the fenced host has no key left, but can still write through the other host's registration.
 #[tokio::test]
-async fn a_shared_host_identifier_prevents_an_off_reading() {
+async fn a_host_with_a_shared_identifier_is_not_reported_as_isolated() {
     let disk = FakeNamespace::default();
     register(&disk, &[0xa], incarnation(0, 1)).await;
     register(&disk, &[0xb], incarnation(1, 1)).await;

@@ -40,8 +40,8 @@ impl ScsiJob<'_> {
         Ok(DeviceResponse::Acknowledged)
     }
 
-    /// Returns the sender if it is the host that this device isolates. A host can register only its own
-    /// paths.
+    /// Returns the local host's identity, provided that this fence device is the one that isolates the local
+    /// host. Fails otherwise, because a host can register only its own paths.
     pub(super) fn sender_if_fenced_host(&self) -> Result<FenceSender, DeviceError> {
         self.sender
             .filter(|sender| sender.incarnation.host == self.config.fenced_host)

@@ -22,8 +22,8 @@ use crate::scsi::key::ReservationKey;
 use crate::scsi::reservation::ReservationCommand;
 
 impl ScsiJob<'_> {
-    /// Performs this member's part of the renewal on every disk. Continues after a disk has failed, and
-    /// returns the last error.
+    /// Registers this member again on every disk that has lost its reservation, and reserves the disk if all
+    /// members have registered. Continues after a disk has failed, and returns the last error.
     pub(super) fn renew_reservations(&self) -> Result<DeviceResponse, DeviceError> {
         let own_key = self.config.key_for(self.sender_if_fenced_host()?.incarnation);
         let mut result = Ok(DeviceResponse::Acknowledged);
@@ -41,7 +41,8 @@ impl ScsiJob<'_> {
         let provisional_key = host_keys.provisional();
 
         // SAFE-1: once the disk shows a final key of this host, another member may reserve the disk and
-        // isolate this host at any moment. An unconditional registration could undo that.
+        // isolate this host at any moment. Registering unconditionally at that point could undo the
+        // isolation.
         let registrations = lun.read_registrations(self)?;
         let has_final_key = registrations.keys().any(|key| host_keys.is_incarnation_key(key));
         if !is_reserved(lun.name, &registrations)? && !has_final_key {

@@ -83,7 +83,7 @@ struct StorageState {
 struct FakeStorage {
     state: Arc<Mutex<StorageState>>,
     /// While this is set, every command blocks until `resumed` is notified.
-    hangs: Arc<Mutex<bool>>,
+    is_hanging: Arc<Mutex<bool>>,
     resumed: Arc<Condvar>,
 }
 
@@ -139,7 +139,7 @@ impl ScsiPath for FakePath {
     fn execute(&mut self, request: &ScsiRequest) -> Result<ScsiReply, DeviceError> {
         let mut state = self.storage.state();
         state.command_count += 1;
-        while *self.storage.hangs.lock().unwrap() {
+        while *self.storage.is_hanging.lock().unwrap() {
             state = self.storage.resumed.wait(state).unwrap();
         }
 
@@ -277,7 +277,10 @@ async fn run(
 
 /// Registers the hosts a and b on each disk, and returns the driver with which b fences a. The paths `a1` and
 /// `b2` work, and `b1` has the fault `b1_fault`.
-async fn two_hosts(luns: &[&'static str], b1_fault: PathFault) -> (FakeStorage, ScsiDriver<FakeFabric>) {
+async fn set_up_two_hosts(
+    luns: &[&'static str],
+    b1_fault: PathFault,
+) -> (FakeStorage, ScsiDriver<FakeFabric>) {
     let storage = FakeStorage::default();
     for lun in luns {
         storage.add_path("a1", lun, PathFault::None);
@@ -302,7 +305,7 @@ async fn two_hosts(luns: &[&'static str], b1_fault: PathFault) -> (FakeStorage, 
 #[tokio::test]
 async fn a_fence_uses_the_second_path_if_the_first_one_fails() {
     for fault in [PathFault::Dead, PathFault::LosesOrders, PathFault::Failover] {
-        let (_storage, mut driver_for_a) = two_hosts(&LUNS, fault).await;
+        let (_storage, mut driver_for_a) = set_up_two_hosts(&LUNS, fault).await;
         assert_eq!(
             run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await,
             Ok(DeviceResponse::Acknowledged)
@@ -317,7 +320,7 @@ async fn a_fence_uses_the_second_path_if_the_first_one_fails() {
 /// SAFE-4: a path that has missed the identity check could lead to a different disk.
 #[tokio::test]
 async fn no_order_is_sent_on_a_path_whose_disk_was_not_identified() {
-    let (storage, mut driver_for_a) = two_hosts(&LUNS[..1], PathFault::DropsFirst(1)).await;
+    let (storage, mut driver_for_a) = set_up_two_hosts(&LUNS[..1], PathFault::DropsFirst(1)).await;
     assert_eq!(
         run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await,
         Ok(DeviceResponse::Acknowledged)
@@ -331,7 +334,7 @@ async fn no_order_is_sent_on_a_path_whose_disk_was_not_identified() {
 
 #[tokio::test]
 async fn an_order_whose_reply_is_lost_still_isolates_the_host() {
-    let (_storage, mut driver_for_a) = two_hosts(&LUNS[..1], PathFault::LosesAnswers).await;
+    let (_storage, mut driver_for_a) = set_up_two_hosts(&LUNS[..1], PathFault::LosesAnswers).await;
     // The order is executed through `b1`, so the retry through `b2` finds no key to remove.
     let outcome = run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await;
     assert!(matches!(outcome, Err(DeviceError::Unreachable { .. })), "{outcome:?}");
@@ -347,7 +350,7 @@ async fn an_order_whose_reply_is_lost_still_isolates_the_host() {
 
 #[tokio::test]
 async fn a_partial_isolation_is_not_reported_as_a_refusal() {
-    let (storage, mut driver_for_a) = two_hosts(&LUNS, PathFault::Dead).await;
+    let (storage, mut driver_for_a) = set_up_two_hosts(&LUNS, PathFault::Dead).await;
     storage.state().disks.get_mut(LUNS[1]).unwrap().rejects_preempt = true;
     let outcome = run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await.unwrap_err();
     assert!(
@@ -368,7 +371,7 @@ async fn a_partial_isolation_is_not_reported_as_a_refusal() {
     );
 
     // If the first disk rejects the order, nothing has changed, and the error is a plain refusal.
-    let (storage, mut driver_for_a) = two_hosts(&LUNS[..1], PathFault::Dead).await;
+    let (storage, mut driver_for_a) = set_up_two_hosts(&LUNS[..1], PathFault::Dead).await;
     storage.state().disks.get_mut(LUNS[0]).unwrap().rejects_preempt = true;
     let outcome = run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await;
     assert!(matches!(outcome, Err(DeviceError::Refused { .. })), "{outcome:?}");
@@ -389,7 +392,7 @@ async fn a_host_does_not_register_while_one_of_its_paths_is_dead() {
 
 #[tokio::test]
 async fn a_stale_key_reads_as_on_until_the_next_incarnation_removes_it() {
-    let (storage, mut driver_for_a) = two_hosts(&LUNS[..1], PathFault::Dead).await;
+    let (storage, mut driver_for_a) = set_up_two_hosts(&LUNS[..1], PathFault::Dead).await;
     let stale_key = ReservationKey::for_incarnation("edge", incarnation(0, 9));
     storage.state().disks.get_mut(LUNS[0]).unwrap().registered.insert("a0", stale_key);
     assert_eq!(
@@ -425,9 +428,9 @@ async fn a_stale_key_reads_as_on_until_the_next_incarnation_removes_it() {
 
 #[tokio::test]
 async fn no_further_command_is_sent_while_one_hangs_in_the_kernel() {
-    let (storage, mut driver_for_a) = two_hosts(&LUNS[..1], PathFault::Dead).await;
+    let (storage, mut driver_for_a) = set_up_two_hosts(&LUNS[..1], PathFault::Dead).await;
     storage.state().command_count = 0;
-    *storage.hangs.lock().unwrap() = true;
+    *storage.is_hanging.lock().unwrap() = true;
     for _ in 0..3 {
         let deadline = Instant::now() + Duration::from_millis(20);
         let outcome = driver_for_a.run(DeviceCommand::Read, deadline.into()).await;
@@ -437,7 +440,7 @@ async fn no_further_command_is_sent_while_one_hangs_in_the_kernel() {
     {
         // Hold the state lock, so that a blocked command cannot miss the notification.
         let _state = storage.state();
-        *storage.hangs.lock().unwrap() = false;
+        *storage.is_hanging.lock().unwrap() = false;
         storage.resumed.notify_all();
     }
     assert_eq!(
@@ -446,8 +449,9 @@ async fn no_further_command_is_sent_while_one_hangs_in_the_kernel() {
     );
 }
 
-/// Hosts have no key if they joined before the device was configured, or in shadow mode, in which the cluster
-/// only observes. Such hosts must keep their access while they restart one by one.
+/// A host has no key if it joined before the fence device was configured, or while the cluster was in shadow
+/// mode, in which the cluster only observes. The hosts get their keys by restarting one by one, and those
+/// without a key must keep their access in the meantime.
 #[tokio::test]
 async fn a_disk_in_use_is_reserved_by_the_last_host_that_registers() {
     let storage = FakeStorage::default();
@@ -523,19 +527,23 @@ fn own_driver(storage: &FakeStorage, host: u8) -> ScsiDriver<FakeFabric> {
 }
 
 /// Makes `host` perform its part of restoring the reservation, in a cluster that consists of `members`.
-async fn renew(storage: &FakeStorage, host: u8, members: &[u8]) -> Result<DeviceResponse, DeviceError> {
+async fn renew_reservation(
+    storage: &FakeStorage,
+    host: u8,
+    members: &[u8],
+) -> Result<DeviceResponse, DeviceError> {
     let writers = members.iter().map(|host| incarnation(*host, 1)).collect();
     own_driver(storage, host)
         .run(DeviceCommand::On, Warrant { protected_writers: writers, ..(Instant::now() + TIMEOUT).into() })
         .await
 }
 
-fn has_holder(storage: &FakeStorage) -> bool {
+fn is_disk_reserved(storage: &FakeStorage) -> bool {
     storage.state().disks[LUNS[0]].holder.is_some()
 }
 
-/// The reservation waits neither for host c, which is not a member, nor for host 7, which does not use the
-/// disk.
+/// The disk is reserved as soon as hosts a and b have registered. Host c need not register, because it is not
+/// a member, and neither does host 7, which does not use the disk.
 #[tokio::test]
 async fn the_last_member_that_registers_again_reserves_the_disk() {
     let storage = restarted_storage();
@@ -543,8 +551,8 @@ async fn the_last_member_that_registers_again_reserves_the_disk() {
         let verification =
             run(&mut own_driver(&storage, host), DeviceCommand::VerifyPath, incarnation(host, 1)).await;
         assert!(matches!(verification, Err(DeviceError::NotReserved { .. })), "{verification:?}");
-        assert_eq!(renew(&storage, host, &[0, 1, 7]).await, Ok(DeviceResponse::Acknowledged));
-        assert_eq!(has_holder(&storage), host == 1);
+        assert_eq!(renew_reservation(&storage, host, &[0, 1, 7]).await, Ok(DeviceResponse::Acknowledged));
+        assert_eq!(is_disk_reserved(&storage), host == 1);
     }
     assert_eq!(
         storage.keys(LUNS[0]),
@@ -554,32 +562,32 @@ async fn the_last_member_that_registers_again_reserves_the_disk() {
     // If the disk keeps its keys and loses only the reservation, one order restores it.
     storage.state().disks.get_mut(LUNS[0]).unwrap().holder = None;
     storage.state().orders.clear();
-    assert_eq!(renew(&storage, 0, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
-    assert!(has_holder(&storage));
+    assert_eq!(renew_reservation(&storage, 0, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
+    assert!(is_disk_reserved(&storage));
     assert_eq!(storage.state().orders, ["a1"]);
 }
 
 #[tokio::test]
 async fn safe_1_a_member_that_was_isolated_does_not_register_again() {
-    let (storage, mut driver_for_a) = two_hosts(&LUNS[..1], PathFault::None).await;
+    let (storage, mut driver_for_a) = set_up_two_hosts(&LUNS[..1], PathFault::None).await;
     assert_eq!(
         run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await,
         Ok(DeviceResponse::Acknowledged)
     );
     storage.state().orders.clear();
-    assert_eq!(renew(&storage, 0, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(renew_reservation(&storage, 0, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
     assert!(storage.state().orders.is_empty());
 }
 
-/// Delays each of host a's four orders in turn. Meanwhile, host b reserves the disk and isolates a if it can.
-/// The delayed order then reaches the disk.
+/// Host a needs four orders to register again, and the test delays each of them in turn. Meanwhile, host b
+/// reserves the disk and isolates a if it can. The delayed order then reaches the disk.
 #[tokio::test]
-async fn safe_1_a_late_command_of_a_member_never_undoes_its_isolation() {
+async fn safe_1_a_delayed_order_does_not_undo_an_isolation() {
     for orders_before_delay in 0..4 {
         let storage = restarted_storage();
         storage.state().delay_order_after = Some(orders_before_delay);
-        assert!(renew(&storage, 0, &[0, 1]).await.is_err());
-        assert_eq!(renew(&storage, 1, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
+        assert!(renew_reservation(&storage, 0, &[0, 1]).await.is_err());
+        assert_eq!(renew_reservation(&storage, 1, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
         let mut driver_for_a = driver(&storage, "b", &LUNS[..1], 0, incarnation(1, 1));
         assert!(run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await.is_ok());
         let before = run(&mut driver_for_a, DeviceCommand::Read, incarnation(0, 1)).await;
@@ -598,14 +606,14 @@ async fn a_member_that_was_interrupted_finishes_its_registration() {
     for orders_before_delay in 0..4 {
         let storage = restarted_storage();
         storage.state().delay_order_after = Some(orders_before_delay);
-        assert!(renew(&storage, 0, &[0, 1]).await.is_err());
-        assert_eq!(renew(&storage, 1, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
+        assert!(renew_reservation(&storage, 0, &[0, 1]).await.is_err());
+        assert_eq!(renew_reservation(&storage, 1, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
         let mut driver = own_driver(&storage, 0);
         assert!(matches!(
             run(&mut driver, DeviceCommand::VerifyPath, incarnation(0, 1)).await,
             Err(DeviceError::NotReserved { .. })
         ));
-        assert_eq!(renew(&storage, 0, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
+        assert_eq!(renew_reservation(&storage, 0, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
         let verification = run(&mut driver, DeviceCommand::VerifyPath, incarnation(0, 1)).await;
         assert!(
             matches!(
@@ -621,7 +629,7 @@ async fn a_member_that_was_interrupted_finishes_its_registration() {
 async fn no_disk_is_reserved_while_a_member_cannot_register_one_of_its_paths() {
     let storage = restarted_storage();
     storage.add_path("a3", LUNS[0], PathFault::Dead);
-    assert!(matches!(renew(&storage, 0, &[0, 1]).await, Err(DeviceError::Unreachable { .. })));
-    assert_eq!(renew(&storage, 1, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
-    assert!(!has_holder(&storage));
+    assert!(matches!(renew_reservation(&storage, 0, &[0, 1]).await, Err(DeviceError::Unreachable { .. })));
+    assert_eq!(renew_reservation(&storage, 1, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
+    assert!(!is_disk_reserved(&storage));
 }

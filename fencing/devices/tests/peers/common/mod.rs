@@ -53,7 +53,7 @@ pub struct Setup {
     /// The cipher suite to answer with, regardless of the requested one. Only pyghmi supports this.
     pub force_suite: Option<u8>,
     /// Whether to ignore logins of unknown users instead of rejecting them. Only pyghmi supports this.
-    pub silent_user: bool,
+    pub ignores_unknown_users: bool,
 }
 
 impl Default for Setup {
@@ -63,7 +63,7 @@ impl Default for Setup {
             Account { name: "fencer", password: "fence", level: 3 },
             Account { name: "viewer", password: "look", level: 2 },
         ];
-        Self { guid: GUID, users, kg: None, force_suite: None, silent_user: false }
+        Self { guid: GUID, users, kg: None, force_suite: None, ignores_unknown_users: false }
     }
 }
 
@@ -268,7 +268,7 @@ fn write_pyghmi_config(dir: &Path, port: u16, setup: &Setup) {
         quoted(setup.kg),
         users.join(", "),
         setup.force_suite.map_or("null".to_owned(), |suite| suite.to_string()),
-        setup.silent_user
+        setup.ignores_unknown_users
     );
     fs::write(dir.join("bmc.json"), bmc).unwrap();
 }

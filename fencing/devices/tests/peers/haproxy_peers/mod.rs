@@ -58,7 +58,7 @@ impl Balancer {
         device(self.socket().display(), server, address)
     }
 
-    /// Connects to the backend `web`, and returns the connection with the name of the server that has
+    /// Connects to the backend `web`, and returns the connection and the one-byte name of the server that has
     /// accepted it.
     pub async fn client(&self) -> (TcpStream, u8) {
         Self::client_at(self.clients).await
@@ -108,8 +108,9 @@ pub async fn free_port() -> SocketAddr {
 pub async fn start_balancer() -> Balancer {
     let server_b = start_server(HOST_B, b'b').await;
     let server_c = start_server(HOST_C, b'c').await;
-    // HAProxy silently shares a port with another HAProxy. To avoid collisions, each test process uses its
-    // own loopback address, and binds all three ports at once so that they differ.
+    // If another HAProxy already listens on a port, HAProxy shares that port instead of failing. To avoid
+    // collisions, each test process uses its own loopback address, and binds all three ports at once so that
+    // they differ.
     let [_, _, high, low] = std::process::id().to_be_bytes();
     let [operator, clients, queue] = [(); 3]
         .map(|()| std::net::TcpListener::bind((Ipv4Addr::new(127, 1, high, low), 0)).unwrap())

@@ -1,8 +1,8 @@
 //! An iSCSI initiator and target for testing the driver that fences with SCSI persistent reservations.
 //!
 //! The initiator is a minimal implementation of RFC 7143, which the driver uses in place of the kernel's
-//! disks. Each session is a separate I_T nexus, so a session can stand for one path from one host to a disk.
-//! The target is Debian's `tgtd` on the loopback interface.
+//! disks. The target treats each session as a separate initiator-target pair (I_T nexus), so a session can
+//! stand for one path from one host to a disk. The target is Debian's `tgtd` on the loopback interface.
 #![allow(dead_code, unreachable_pub, reason = "each test or benchmark uses only some of these helpers")]
 #![allow(
     clippy::unwrap_used,
@@ -390,8 +390,8 @@ impl Tgt {
         let dir = tempfile::tempdir().unwrap();
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let portal = SocketAddr::from(([127, 0, 0, 1], port));
-        // The ID of the control socket is limited to 15 bits. All ephemeral ports have the top bit set, so
-        // the port's other 15 bits are still unique.
+        // Each `tgtd` needs a unique ID of at most 15 bits for its control socket. All ephemeral ports have
+        // the top bit set, so the port's lower 15 bits are unique.
         let control = (port & 0x7fff).to_string();
         let process = Command::new("tgtd")
             .args(["-f", "-C", &control, "--iscsi", &format!("portal={portal}")])

@@ -17,9 +17,9 @@ use tokio::time::{Instant, timeout_at};
 /// How long after its deadline a driver may still respond. Tokio polls the driver before it checks this
 /// timeout, so a busy or suspended machine does not cause a false failure.
 const DEADLINE_SLACK: Duration = Duration::from_millis(300);
-/// The limit for a driver that blocks its thread. Such a driver keeps Tokio's timeout from firing, so the
-/// elapsed time is checked separately. The limit is generous, because a suspended machine also causes a long
-/// elapsed time.
+/// How long after its deadline a driver that blocks its thread may still respond. Such a driver keeps Tokio's
+/// timeout from firing, so the elapsed time is checked separately. The limit is generous, because a suspended
+/// machine also causes a long elapsed time.
 const BLOCKING_SLACK: Duration = Duration::from_secs(10);
 
 /// Runs `command`, and panics if the driver misses the deadline of `warrant`. `context` is the start of the

@@ -98,8 +98,12 @@ impl Sushy {
         let mut sushy = Self { address, process, temp_dir };
         let started = Instant::now();
         while StdStream::connect(address).is_err() {
-            let ended = sushy.process.try_wait().unwrap();
-            assert!(ended.is_none() && started.elapsed() < START_TIMEOUT, "sushy-emulator: {}", sushy.log());
+            let exit_status = sushy.process.try_wait().unwrap();
+            assert!(
+                exit_status.is_none() && started.elapsed() < START_TIMEOUT,
+                "sushy-emulator: {}",
+                sushy.log()
+            );
         }
         sushy
     }
@@ -110,7 +114,7 @@ impl Sushy {
     }
 
     /// Returns settings that trust exactly the emulator's certificate, as is usual for a BMC with a
-    /// self-signed one.
+    /// self-signed certificate.
     pub(crate) fn pinned_tls(&self, name: &str) -> String {
         self.tls_settings("bmc.pem", name)
     }
@@ -395,7 +399,7 @@ impl Response {
 
 /// Serves one connection, and applies the quirks that affect the transport.
 async fn serve(mut stream: TcpStream, state: Arc<Mutex<ServiceState>>) {
-    let mut served = 0;
+    let mut request_count = 0;
     while let Some(request) = read_request(&mut stream).await {
         let (quirk, login_gate, reading_gate) = {
             let mut state = state.lock().unwrap();
@@ -403,8 +407,8 @@ async fn serve(mut stream: TcpStream, state: Arc<Mutex<ServiceState>>) {
             state.requests += 1;
             (state.quirk, state.login_gate.clone(), state.reading_gate.clone())
         };
-        served += 1;
-        if quirk == Quirk::IgnoresReusedConnections && served > 1 {
+        request_count += 1;
+        if quirk == Quirk::IgnoresReusedConnections && request_count > 1 {
             std::future::pending::<()>().await;
         }
         let gate = match (request.method.as_str(), request.path.as_str()) {

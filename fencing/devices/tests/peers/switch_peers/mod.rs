@@ -1,7 +1,8 @@
 //! Simulates a managed switch for the tests of the SNMP driver.
 //!
-//! The switch is net-snmp's `snmpd`, which runs in a network namespace of the test's thread. Its ports `sw1`
-//! and `far1` are the two ends of a veth pair, so disabling one port takes down the link of the other.
+//! The switch is net-snmp's `snmpd`, which runs in a network namespace of the test's thread. The switch's
+//! ports `sw1` and `far1` are the two ends of a veth pair, so disabling one port takes down the link of the
+//! other.
 #![allow(dead_code, unreachable_pub, reason = "each test or benchmark uses only some of these helpers")]
 #![allow(
     clippy::unwrap_used,
@@ -72,10 +73,10 @@ pub async fn start_switch() -> Snmpd {
     {
         run_tool("ip", &line.split(' ').collect::<Vec<_>>(), "iproute2");
     }
-    let agent = start_snmpd().await;
+    let snmpd_process = start_snmpd().await;
     set_alias("sw1", "host-b");
     set_alias("far1", "host-c");
-    agent
+    snmpd_process
 }
 
 /// Starts a new `snmpd` for the existing ports. The ports have no aliases afterwards.
@@ -98,7 +99,7 @@ pub async fn start_snmpd_with(extra_config: &str) -> Snmpd {
     snmpd.args(["-f", "-Ln", "-C", "-c"]).arg(&config).arg("-p").arg(dir.path().join("pid"));
     snmpd.env("MIBS", "").env("SNMP_PERSISTENT_DIR", dir.path()).stdin(Stdio::null()).stderr(Stdio::null());
     let child = snmpd.spawn().expect("cannot run snmpd: install the package snmpd");
-    let agent = Snmpd { child, _dir: dir };
+    let snmpd_process = Snmpd { child, _dir: dir };
     // Poll until `snmpd` responds. Before that, each attempt fails quickly because the port is closed.
     let deadline = Instant::now() + DEADLINE;
     let mut probe = port_driver(SNMPD_ADDRESS, 1, "x", &community_login("writer"));
@@ -108,7 +109,7 @@ pub async fn start_snmpd_with(extra_config: &str) -> Snmpd {
         assert!(Instant::now() < deadline, "snmpd does not answer");
         tokio::task::yield_now().await;
     }
-    agent
+    snmpd_process
 }
 
 /// Returns the line of `cluster.toml` for SNMPv2c. The secret is encoded in the file name, from which

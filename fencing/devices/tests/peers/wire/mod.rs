@@ -108,12 +108,12 @@ pub struct FaultState(Arc<Mutex<FaultStateInner>>);
 struct FaultStateInner {
     fault: Fault,
     /// The number of bytes or datagrams that have passed while there was no fault.
-    passed: usize,
+    forwarded_count: usize,
 }
 
 impl FaultState {
     pub fn new() -> Self {
-        Self(Arc::new(Mutex::new(FaultStateInner { fault: Fault::None, passed: 0 })))
+        Self(Arc::new(Mutex::new(FaultStateInner { fault: Fault::None, forwarded_count: 0 })))
     }
 
     pub fn set_fault(&self, fault: Fault) {
@@ -121,8 +121,8 @@ impl FaultState {
     }
 
     /// Returns the number of bytes or datagrams that have passed while there was no fault.
-    pub fn passed(&self) -> usize {
-        self.0.lock().unwrap().passed
+    pub fn forwarded_count(&self) -> usize {
+        self.0.lock().unwrap().forwarded_count
     }
 
     fn current(&self) -> Fault {
@@ -131,9 +131,9 @@ impl FaultState {
 
     /// Returns how many of `amount` bytes or datagrams may pass, and counts them.
     fn admit(&self, amount: usize) -> usize {
-        let FaultStateInner { fault, passed } = &mut *self.0.lock().unwrap();
+        let FaultStateInner { fault, forwarded_count } = &mut *self.0.lock().unwrap();
         match fault {
-            Fault::None => *passed += amount,
+            Fault::None => *forwarded_count += amount,
             Fault::CloseAfter(remaining) | Fault::StallAfter(remaining) => {
                 let admitted = amount.min(*remaining);
                 *remaining -= admitted;
