@@ -1,8 +1,8 @@
 //! Measures the latency, CPU time and memory use of the witness with 1,000 clusters of 2 to 4 hosts.
 //!
 //! Run it as `ask_bench PROGRAM`, where `PROGRAM` is the witness binary. The benchmark runs twice: through a
-//! local Mosquitto, and through a fake broker that costs almost nothing and so shows the witness alone. The
-//! exit status is 0 if the results are within the budgets in `agent/ARCHITECTURE.md`.
+//! local Mosquitto, and through a fake broker with almost no overhead, which isolates the witness's own
+//! performance. The exit status is 0 if the results are within the budgets in `agent/ARCHITECTURE.md`.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "a benchmark may panic")]
 
 #[path = "../tests/witness/support/mod.rs"]
@@ -25,7 +25,7 @@ const THROUGHPUT_ROUNDS: u32 = 100;
 const US_PER_CPU_TICK: f64 = 10_000.0;
 
 const MAX_P99_LATENCY: Duration = Duration::from_millis(5);
-/// The CPU time for each request, in microseconds, at which the witness would saturate one core.
+/// The CPU time per request, in microseconds, at which the witness would saturate one core.
 const MAX_CPU_US_PER_REQUEST: f64 = 1e6 / REQUESTS_PER_SECOND as f64;
 /// The budget for resident memory is 3 MB.
 const MAX_RSS_KIB: u64 = 3 * 1000 * 1000 / 1024;

@@ -32,19 +32,19 @@ impl LeaseClock {
     }
 
     pub(crate) fn now(&self) -> Time {
-        // Zero is a safe fallback. That time is before the start of the process, so no vote is granted and
-        // none expires.
+        // Zero is a safe fallback. The caller sees a time before the start of the process, at which it
+        // neither grants a vote nor lets one expire.
         Time(read_clock_ms(ClockId::CLOCK_MONOTONIC_RAW).unwrap_or(0))
     }
 
     /// Returns whether the machine has been suspended since the previous call.
     pub(crate) fn detect_suspend(&mut self) -> bool {
         let suspended_ms = read_suspended_ms().unwrap_or(self.suspended_ms);
-        let has_grown = suspended_ms > self.suspended_ms.saturating_add(SUSPEND_THRESHOLD_MS);
-        if has_grown {
+        let was_suspended = suspended_ms > self.suspended_ms.saturating_add(SUSPEND_THRESHOLD_MS);
+        if was_suspended {
             self.suspended_ms = suspended_ms;
         }
-        has_grown
+        was_suspended
     }
 }
 

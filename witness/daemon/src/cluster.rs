@@ -1,8 +1,8 @@
 //! Answers the requests of one cluster.
 //!
 //! A request is *sealed*, that is, encrypted and authenticated with the cluster's witness key. This module
-//! opens it, lets the cluster's [`Arbiter`] decide, and seals the answer. The state has a fixed size, which
-//! depends on the number of hosts, and [`ServedCluster`] hides that size from the caller.
+//! opens it, lets the cluster's [`Arbiter`] decide, and seals the answer. A cluster's state has a fixed size,
+//! which depends on its number of hosts. The trait [`ServedCluster`] lets the caller treat all sizes alike.
 
 use palisade_proto::seal::{Keyring, KeyringError, MessageKind, MessageSender, Opener, Sealer};
 use palisade_proto::wire::{self, MAX_DATAGRAM, MAX_MESSAGE};
@@ -31,7 +31,7 @@ pub(crate) trait ServedCluster {
         out: &mut Datagram,
     ) -> Result<usize, DropReason>;
 
-    /// Forgets all votes, and grants none for one lease period, as after a start of the process.
+    /// Forgets all votes, and grants none for one lease period, as if the process had just started.
     fn restart(&mut self, now: Time);
 
     /// Records that the connection to the broker was down until `now`.

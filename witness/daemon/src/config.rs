@@ -1,8 +1,8 @@
 //! Reads and validates the witness's configuration.
 //!
-//! The main file names the MQTT broker, and may define clusters. Further clusters each have their own file in
-//! `clusters.d`, next to the main file. All secrets that the files refer to are loaded at the same time, so
-//! the resulting types need no further checks.
+//! The main file specifies the MQTT broker, and may define clusters. Further clusters each have their own
+//! file in `clusters.d`, next to the main file. All secrets that the files refer to are loaded at the same
+//! time, so the resulting types need no further checks.
 
 mod cluster;
 mod error;
@@ -26,9 +26,9 @@ pub(crate) use tls::{PemFiles, TlsFileKind};
 
 use crate::tls::TlsClientConfig;
 
-/// The size limit for the main file. 1,000 clusters take an eighth of this.
+/// The size limit for the main file. A file with 1,000 clusters needs about an eighth of this.
 const MAX_CONFIG_BYTES: u64 = 1024 * 1024;
-/// The directory next to the main file that has one file for each cluster.
+/// The directory next to the main file that holds one file per cluster.
 const CLUSTERS_DIRECTORY: &str = "clusters.d";
 
 /// A file's content, which is wiped from memory when dropped.

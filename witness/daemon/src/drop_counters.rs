@@ -18,13 +18,13 @@ const MIN_LOG_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) enum DropReason {
     /// The topic is not a valid request topic.
     UnknownTopic,
-    /// The topic names a cluster that is not configured.
+    /// The topic refers to a cluster that is not configured.
     UnknownCluster,
     /// The broker had retained the message. Hosts never send retained requests.
     Retained,
     /// The message could not be authenticated and decrypted.
     UnsealFailed(OpenError),
-    /// The authenticated sender is not the host that the topic names.
+    /// The authenticated sender differs from the host id in the topic.
     SenderTopicMismatch,
     /// The message is authentic, but is not a valid request.
     Undecodable(DecodeError),
@@ -36,8 +36,8 @@ pub(crate) enum DropReason {
     TooLarge,
 }
 
-/// The labels for the log, in the order of [`DropReason::index`]. They are followed by those of
-/// [`OpenError`].
+/// The log labels of all reasons except `UnsealFailed`, in the order of [`DropReason::index`]. The remaining
+/// indexes use the labels of [`OpenError`].
 const LOCAL_REASON_LABELS: [&str; 9] = [
     "unknown_topic",
     "unknown_cluster",
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drops_are_counted_by_reason_and_changes_are_logged_once_a_minute() {
+    fn changed_counts_are_logged_at_most_once_a_minute() {
         let mut counters = DropCounters::new();
         counters.count(DropReason::UnknownTopic);
         counters.count(DropReason::UnsealFailed(OpenError::AuthenticationFailed));

@@ -1,8 +1,9 @@
 //! The program `palisade-witness`, which breaks ties for many clusters.
 //!
 //! When a cluster splits into two equal halves, the half that gets the witness's vote continues. Hosts send
-//! their requests through an MQTT broker, and one [`palisade_proto::arbiter`] for each cluster decides them.
-//! The witness writes nothing to disk and needs little memory, so that it can run on a single-board computer.
+//! their requests through an MQTT broker, and each cluster has a [`palisade_proto::Arbiter`] that decides how
+//! to answer them. The witness writes nothing to disk and needs little memory, so that it can run on a
+//! single-board computer.
 //!
 //! This file handles the command line, signals and systemd.
 
@@ -173,7 +174,7 @@ fn serve(path: &Path) -> Result<(), RunError> {
             }
         }
         notify_systemd(&[NotifyState::Stopping]);
-        witness.borrow_mut().log_dropped();
+        witness.borrow_mut().log_drop_counts();
         tracing::info!("stopped");
         Ok(())
     })

@@ -15,8 +15,9 @@ const SMALL_HOSTS: usize = 4;
 const MEDIUM_HOSTS: usize = 8;
 const LARGE_HOSTS: usize = palisade_proto::MAX_HOSTS;
 
-// Each class tracks one incarnation (membership) for every host, and a previous one for half of them. If more
-// are active within one lease period, the extra requests get `CapacityExceeded`.
+// The second parameter is the number of incarnations that a cluster can track. A host gets a new incarnation
+// whenever it reboots or rejoins, so there is room for 1.5 per host. If more incarnations hold a vote at
+// once, further requests are answered with `CapacityExceeded`.
 type SmallCluster = FixedSizeCluster<SMALL_HOSTS, 6>;
 type MediumCluster = FixedSizeCluster<MEDIUM_HOSTS, 12>;
 type LargeCluster = FixedSizeCluster<LARGE_HOSTS, 48>;
@@ -74,8 +75,9 @@ impl ClusterPool {
         small.chain(medium).chain(self.large.iter_mut().map(|cluster| cluster as &mut dyn ServedCluster))
     }
 
-    /// Makes sure that no vote from before a reload is contradicted. A cluster takes over its old votes if it
-    /// can, and otherwise grants none until they have expired.
+    /// Carries the votes in `old` over a configuration reload, so that no conflicting vote is granted. If a
+    /// cluster's timing or size class has changed, the cluster instead grants nothing until its old votes
+    /// have expired.
     pub(crate) fn inherit_state_from(&mut self, old: &mut Self, now: Time) {
         // SAFE-1: the wait depends on the old lease period, which may be longer than the new one.
         for cluster in self.iter_mut() {

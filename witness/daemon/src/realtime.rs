@@ -9,7 +9,7 @@ use std::io;
 use nix::libc;
 use nix::sys::mman::{MlockAllFlags, mlockall};
 
-/// A priority above ordinary processes, and below the kernel's real-time threads, which have 50.
+/// A priority above ordinary processes, and below the kernel's real-time threads, which run at priority 50.
 const PRIORITY: libc::c_int = 20;
 
 /// A setting that could not be applied, and the permission that it requires.
@@ -27,7 +27,7 @@ impl fmt::Display for RealtimeWarning {
 }
 
 /// Applies both settings, and returns a warning for each that was refused. Call this after the large
-/// allocations at the start.
+/// allocations at startup.
 pub(crate) fn apply() -> Vec<RealtimeWarning> {
     release_free_memory();
     let mut warnings = Vec::new();
@@ -48,8 +48,8 @@ pub(crate) fn apply() -> Vec<RealtimeWarning> {
     warnings
 }
 
-/// Returns the memory that was used for parsing the configuration to the system, because it would otherwise
-/// stay locked. musl's allocator does this by itself.
+/// Gives free heap memory back to the system. Without this, the memory that was needed to parse the
+/// configuration would stay locked. musl's allocator does this by itself.
 pub(crate) fn release_free_memory() {
     #[cfg(target_env = "gnu")]
     // SAFETY: malloc_trim only gives free memory back to the system; it takes the allocator's own locks.

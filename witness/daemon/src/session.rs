@@ -56,8 +56,9 @@ pub(crate) async fn run(settings: &BrokerSettings, witness: &RefCell<Witness>) -
 
 /// Chooses the delay before the next attempt to connect.
 ///
-/// The delay stays short for a long time. A host that depends on the witness's vote may kill its workloads 3
-/// s after losing it, so the witness has to notice at once when a restarted broker is back.
+/// The delay stays below half a second for the first hundred attempts. A host that needs the witness's vote
+/// may kill its workloads three seconds after losing that vote, so the witness has to notice at once when a
+/// restarted broker is back.
 struct Backoff {
     consecutive_failures: u32,
 }
@@ -152,12 +153,12 @@ impl<'run> Session<'run> {
                 }
                 Ok(MqttEvent::Outgoing(_)) => Ok(()),
                 Ok(MqttEvent::TooLarge(message)) => {
-                    self.witness.borrow_mut().drop_too_large(message);
+                    self.witness.borrow_mut().count_oversized_message(message);
                     Ok(())
                 }
                 Err(error) => Err(error.to_string()),
             };
-            // Answers that are already written are sent even if this event has failed.
+            // Flush the answers to earlier requests even if handling this event has failed.
             let flush_result = self.flush_if_idle().await;
             if let Err(error) = result.and(flush_result) {
                 return error;
@@ -281,7 +282,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backoff_is_short_for_half_a_minute_and_resets_after_a_stable_connection() {
+    fn backoff_grows_slowly_and_resets_after_a_stable_connection() {
         let mut backoff = Backoff::new();
         let waits: Vec<_> = (0..=100).map(|_| backoff.next(false).as_millis()).collect();
         assert_eq!(waits[..4], [100, 200, 300, 300]);

@@ -2,7 +2,8 @@
 //!
 //! A machine without a battery-backed clock boots with a date around 1970, at which no certificate is valid,
 //! and the cluster may need its witness before NTP has corrected that. The real date cannot be earlier than
-//! this program's source code, so certificates are checked against whichever of the two is later.
+//! the date of this program's source code. Certificates are therefore checked against the system clock or the
+//! source date, whichever is later.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -16,8 +17,8 @@ use rustls::{ClientConfig, RootCertStore};
 
 use crate::config::{PemFiles, TlsFileKind};
 
-/// The limit on certificates in one file (SAFE-12). A file may hold a chain, or the old and the new CA during
-/// a replacement.
+/// The maximum number of certificates in one file, which bounds memory use (SAFE-12). A file may hold a
+/// chain, or the old and the new CA during a replacement.
 const MAX_CERTIFICATES: usize = 16;
 
 /// The date of the source code, as the time since 1970. A release build sets `SOURCE_DATE_EPOCH` to the date
@@ -121,7 +122,7 @@ mod tests {
     use crate::support::{TempDir, WAIT_LIMIT, free_port, start_tls_broker};
 
     /// The clock of a machine that has just booted without knowing the date.
-    fn in_1970() -> Duration {
+    fn clock_in_1970() -> Duration {
         Duration::from_secs(1)
     }
 
@@ -148,10 +149,10 @@ mod tests {
         };
         // The certificate was issued just now, so the test uses today as the date of the source code.
         let today = wall_clock();
-        assert_eq!(connect(CertificateClock { clock: in_1970, earliest: today }), Ok(()));
-        let not_yet_valid =
-            connect(CertificateClock { clock: in_1970, earliest: Duration::ZERO }).unwrap_err();
-        assert!(not_yet_valid.contains("not valid yet"), "{not_yet_valid}");
+        assert_eq!(connect(CertificateClock { clock: clock_in_1970, earliest: today }), Ok(()));
+        let not_yet_valid_error =
+            connect(CertificateClock { clock: clock_in_1970, earliest: Duration::ZERO }).unwrap_err();
+        assert!(not_yet_valid_error.contains("not valid yet"), "{not_yet_valid_error}");
         let week = Duration::from_secs(7 * 86_400);
         let expired = connect(CertificateClock { clock: wall_clock, earliest: today + week }).unwrap_err();
         assert!(expired.contains("expired"), "{expired}");

@@ -22,8 +22,8 @@ use crate::pool::ClusterPool;
 pub(crate) struct Witness {
     clusters: ClusterPool,
     clock: LeaseClock,
-    /// A random id for this process. The id goes into the keys of all answers, so nonces do not repeat after
-    /// a restart.
+    /// A random id for this process. The encryption keys for answers are derived from it, so it is safe for
+    /// `seq`, which is the nonce, to start from zero after a restart.
     start_id: IncarnationId,
     /// The sequence number of the last answer, counted across all clusters.
     seq: Seq,
@@ -82,7 +82,7 @@ impl Witness {
     }
 
     /// Replaces the set of clusters. An unchanged cluster keeps the votes that it was granted. A new or
-    /// changed one gets no votes at first, just as after a start of the process.
+    /// changed one gets no votes for one lease period, as if the process had just started.
     pub(crate) fn reload(&mut self, clusters: Vec<ClusterConfig>) -> Result<(), StartError> {
         let now = self.clock.now();
         let mut clusters = ClusterPool::new(clusters, self.start_id, now)?;
@@ -109,7 +109,7 @@ impl Witness {
     }
 
     /// Counts a message that was skipped because of its size.
-    pub(crate) fn drop_too_large(&mut self, message: OversizedMessage) {
+    pub(crate) fn count_oversized_message(&mut self, message: OversizedMessage) {
         self.drop_counters.count_too_large(message);
     }
 
@@ -122,8 +122,8 @@ impl Witness {
         }
         let reply_topic = format!("palisade/{cluster}/witness/answer/{host}");
         let cluster = self.clusters.find(cluster).ok_or(DropReason::UnknownCluster)?;
-        // The clock is read after the request has arrived, so that the vote expires here later than on the
-        // host.
+        // The host measures a vote's lifetime from before it sent the request. Reading the clock only now
+        // ensures that the witness honours the vote for at least as long as the host relies on it.
         let now = self.clock.now();
         self.seq += 1;
         let len = cluster.answer_request(host, payload, now, self.seq, &mut self.reply_buffer)?;
@@ -143,7 +143,7 @@ impl Witness {
         self.drop_counters.log_when_due();
     }
 
-    pub(crate) fn log_dropped(&mut self) {
+    pub(crate) fn log_drop_counts(&mut self) {
         self.drop_counters.log();
     }
 

@@ -70,9 +70,9 @@ mod tests {
 
     use super::*;
 
-    const LIMIT: Duration = Duration::from_secs(3);
-    const SILENT: &str = "[::1]:1883";
-    const BROKER: &str = "127.0.0.1:1883";
+    const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+    const SILENT_ADDRESS: &str = "[::1]:1883";
+    const BROKER_ADDRESS: &str = "127.0.0.1:1883";
 
     /// Runs a race without sockets. IPv6 addresses never answer, and the others refuse for `downtime`.
     /// Returns the winning address or the error, and the elapsed time.
@@ -85,7 +85,7 @@ mod tests {
             }
             if started_at.elapsed() < downtime { Err(io::Error::other("refused")) } else { Ok(()) }
         };
-        let outcome = match first_to_accept(&addresses, LIMIT, connect).await {
+        let outcome = match first_to_accept(&addresses, CONNECT_TIMEOUT, connect).await {
             Ok((address, ())) => address.to_string(),
             Err(error) => error.to_string(),
         };
@@ -94,28 +94,28 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_address_does_not_hold_up_the_next_one() {
-        let (winner, elapsed) = race(&[SILENT, BROKER], Duration::ZERO).await;
-        assert_eq!(winner, BROKER);
+        let (winner, elapsed) = race(&[SILENT_ADDRESS, BROKER_ADDRESS], Duration::ZERO).await;
+        assert_eq!(winner, BROKER_ADDRESS);
         assert!(elapsed < 2 * ATTEMPT_DELAY, "{elapsed:?}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_address_does_not_hide_that_the_broker_has_restarted() {
+    async fn a_refusing_address_is_retried_while_another_is_silent() {
         let downtime = Duration::from_millis(600);
-        for addresses in [[SILENT, BROKER], [BROKER, SILENT]] {
+        for addresses in [[SILENT_ADDRESS, BROKER_ADDRESS], [BROKER_ADDRESS, SILENT_ADDRESS]] {
             let (winner, elapsed) = race(&addresses, downtime).await;
-            assert_eq!(winner, BROKER);
+            assert_eq!(winner, BROKER_ADDRESS);
             assert!(elapsed < downtime + RETRY_DELAY, "{elapsed:?}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_error_lists_all_addresses_once_each_has_failed() {
-        let (error, elapsed) = race(&[BROKER], Duration::MAX).await;
+        let (error, elapsed) = race(&[BROKER_ADDRESS], Duration::MAX).await;
         assert_eq!(error, "127.0.0.1:1883: refused");
         assert!(elapsed < RETRY_DELAY, "{elapsed:?}");
-        let (error, elapsed) = race(&[SILENT, BROKER], Duration::MAX).await;
+        let (error, elapsed) = race(&[SILENT_ADDRESS, BROKER_ADDRESS], Duration::MAX).await;
         assert_eq!(error, "[::1]:1883: timed out; 127.0.0.1:1883: refused");
-        assert!(elapsed < LIMIT + RETRY_DELAY, "{elapsed:?}");
+        assert!(elapsed < CONNECT_TIMEOUT + RETRY_DELAY, "{elapsed:?}");
     }
 }

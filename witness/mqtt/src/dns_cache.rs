@@ -24,9 +24,11 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 /// The maximum number of cached names, which is enough for the agent's two brokers before and after a reload.
 /// This also limits the number of threads (SAFE-12).
 const MAX_ENTRIES: usize = 4;
-/// The limit on addresses for one name, each of which may need a socket (SAFE-12).
+/// The maximum number of addresses per name. Each address may need a socket, so their number must be bounded
+/// (SAFE-12).
 const MAX_ADDRESSES: usize = 16;
-/// The stack size of a lookup thread. The default of 2 MiB would all be locked in memory.
+/// The stack size of a lookup thread. The process locks its memory, so the default stack of 2 MiB would waste
+/// RAM.
 const STACK_BYTES: usize = 256 * 1024;
 
 /// The cache for the whole process.
@@ -79,9 +81,10 @@ impl DnsCache {
         }
         if entries.len() == MAX_ENTRIES {
             // A running lookup holds a reference to its entry, so that entry is not evicted.
-            let unused = entries.iter().position(|entry| Arc::strong_count(entry) == 1);
-            entries
-                .remove(unused.ok_or_else(|| resolve_error(host, "too many other lookups have not ended"))?);
+            let unused_index = entries.iter().position(|entry| Arc::strong_count(entry) == 1);
+            entries.remove(
+                unused_index.ok_or_else(|| resolve_error(host, "too many other lookups have not ended"))?,
+            );
         }
         entries.push(Arc::clone(&new_entry));
         Ok(new_entry)
@@ -99,9 +102,12 @@ impl DnsEntry {
             return Ok(vec![SocketAddr::new(ip, 0)]);
         }
         let lookup = self.current_or_new_lookup(resolve);
-        let is_known = !lock(&self.state).addresses.is_empty();
-        let deadline =
-            if is_known { lookup.started_at + REFRESH_TIMEOUT } else { Instant::now() + LOOKUP_TIMEOUT };
+        let has_cached_addresses = !lock(&self.state).addresses.is_empty();
+        let deadline = if has_cached_addresses {
+            lookup.started_at + REFRESH_TIMEOUT
+        } else {
+            Instant::now() + LOOKUP_TIMEOUT
+        };
         let has_ended = timeout_at(deadline, lookup.ended.recv_async()).await.is_ok();
         let state = lock(&self.state);
         if !state.addresses.is_empty() {
@@ -195,8 +201,8 @@ pub(crate) mod tests {
     /// A resolver that hangs until it is sent its answer, or until the sender is dropped.
     pub(crate) fn slow_resolver()
     -> (mpsc::Sender<LookupResult>, impl FnOnce(&str) -> LookupResult + Send + 'static) {
-        let (answer, answered) = mpsc::channel::<LookupResult>();
-        (answer, move |_: &str| answered.recv().unwrap_or_else(|_| Ok(Vec::new())))
+        let (answer, answer_receiver) = mpsc::channel::<LookupResult>();
+        (answer, move |_: &str| answer_receiver.recv().unwrap_or_else(|_| Ok(Vec::new())))
     }
 
     /// Waits until the running lookup ends. If none is running, performs one that returns `found`.
@@ -234,8 +240,9 @@ pub(crate) mod tests {
         assert_eq!(entry.addresses(resolver).await.unwrap(), loopback(&[2]));
     }
 
+    /// A lookup that fails must leave the cached addresses unchanged.
     #[tokio::test]
-    async fn lookups_keep_the_working_address_first_and_failures_remove_nothing() {
+    async fn later_lookups_keep_the_working_address_first() {
         let entry = DnsCache::new().entry("broker.test").unwrap();
         let error = entry.addresses(|_: &str| Err(io::Error::other("unknown"))).await.unwrap_err();
         assert!(error.to_string().contains("broker.test cannot be resolved: unknown"), "{error}");
@@ -256,9 +263,9 @@ pub(crate) mod tests {
             let (answer, resolver) = slow_resolver();
             answers.push(answer);
             assert!(entry.addresses(resolver).await.is_err());
-            let (second, resolver) = slow_resolver();
+            let (second_answer, resolver) = slow_resolver();
             assert!(entry.addresses(resolver).await.is_err());
-            assert!(second.send(Ok(Vec::new())).is_err(), "no thread has the second resolver");
+            assert!(second_answer.send(Ok(Vec::new())).is_err(), "no thread has the second resolver");
         }
         assert!(entries.entry("another.test").is_err());
         let address = entries.entry("127.0.0.1").unwrap();

@@ -209,8 +209,8 @@ impl MqttConnection {
             }
             () = sleep_until(self.next_ping_at) => {
                 self.next_ping_at = Instant::now() + self.options.keep_alive();
-                // While an oversized message is still arriving, the answer to a ping would be stuck behind
-                // it.
+                // Send no ping while an oversized message is still arriving. The response would be stuck
+                // behind that message, and the connection would be considered dead.
                 if !stream.take_skip_progress()
                     && let Some(ping) = state.handle_outgoing_packet(Request::PingReq(PingReq))?
                 {
@@ -231,7 +231,7 @@ async fn handle_batch(
     state: &mut MqttState,
 ) -> Result<Option<OversizedMessage>, StateError> {
     let mut next = Some(first);
-    let mut handled = 0;
+    let mut handled_count = 0;
     while let Some(outcome) = next {
         match outcome {
             ReadOutcome::Packet(packet) => {
@@ -241,8 +241,8 @@ async fn handle_batch(
             }
             ReadOutcome::TooLarge(oversized) => return Ok(Some(oversized)),
         }
-        handled += 1;
-        next = if handled < MAX_BATCH_PACKETS { stream.next_buffered()? } else { None };
+        handled_count += 1;
+        next = if handled_count < MAX_BATCH_PACKETS { stream.next_buffered()? } else { None };
     }
     Ok(None)
 }
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_burst_of_messages_is_received_in_order_and_oversized_ones_are_reported() {
+    async fn oversized_messages_are_reported_in_order_with_the_others() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut options = MqttOptions::new("test", "127.0.0.1", listener.local_addr().unwrap().port());
         options.set_max_packet_size(1000, 1000);

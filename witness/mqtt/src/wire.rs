@@ -149,13 +149,13 @@ mod tests {
     /// Feeds `bytes` to a stream in chunks. Returns a description of each outcome, and the largest capacity
     /// of the input buffer.
     async fn read_in_chunks(bytes: &[u8], chunk_len: usize) -> (Vec<String>, usize) {
-        let (ours, mut theirs) = tokio::io::duplex(chunk_len);
-        let mut stream = PacketStream::new(Box::new(ours), MAX_PACKET_LEN);
+        let (client_end, mut broker_end) = tokio::io::duplex(chunk_len);
+        let mut stream = PacketStream::new(Box::new(client_end), MAX_PACKET_LEN);
         let mut outcomes = Vec::new();
         let mut max_capacity = 0;
         let send = async {
-            theirs.write_all(bytes).await.unwrap();
-            drop(theirs);
+            broker_end.write_all(bytes).await.unwrap();
+            drop(broker_end);
         };
         let receive = async {
             loop {
@@ -200,9 +200,9 @@ mod tests {
 
     #[tokio::test]
     async fn an_oversized_packet_other_than_publish_ends_the_connection() {
-        let (ours, mut theirs) = tokio::io::duplex(64);
-        let mut stream = PacketStream::new(Box::new(ours), MAX_PACKET_LEN);
-        theirs.write_all(&[0x90, 0xff, 0x7f]).await.unwrap();
+        let (client_end, mut broker_end) = tokio::io::duplex(64);
+        let mut stream = PacketStream::new(Box::new(client_end), MAX_PACKET_LEN);
+        broker_end.write_all(&[0x90, 0xff, 0x7f]).await.unwrap();
         let read = stream.read().await.map(|_| ());
         assert!(matches!(read, Err(StateError::Deserialization(_))), "{read:?}");
     }

@@ -45,9 +45,9 @@ pub struct Arbiter<const HOSTS: usize, const INCARNATIONS: usize> {
     /// The latest request of each incarnation, by which replayed and reordered requests are detected.
     #[serde(rename = "heard")]
     latest_requests: Vec<LatestRequest, INCARNATIONS, u8>,
-    /// The last time at which the cluster may have been running. This is the latest of the process's start,
-    /// the last reconnection to the broker, and the last request other than one for a *cold start*, in which
-    /// hosts that find no running cluster form a new one.
+    /// The last time at which the cluster may have been running. This is set when the process starts, when it
+    /// reconnects to the broker, and when a request arrives. Requests for a *cold start* are the exception,
+    /// because they come from hosts that have found no running cluster and want to form a new one.
     quiet_since: Time,
     votes: VoteHistory<HOSTS>,
 }
@@ -82,7 +82,7 @@ impl fmt::Display for IgnoreReason {
     }
 }
 
-/// Whether there was room to remember the sequence number of a request.
+/// Says whether there was room to remember the sequence number of a request.
 #[derive(PartialEq, Eq)]
 enum SeqRecord {
     Stored,
@@ -104,8 +104,8 @@ impl<const HOSTS: usize, const INCARNATIONS: usize> Arbiter<HOSTS, INCARNATIONS>
         }
     }
 
-    /// Answers `request`. The caller must read `now` after receiving the request, so that a lease never ends
-    /// earlier here than on the host.
+    /// Answers `request`. The caller must read `now` after receiving the request, so that a lease never
+    /// expires on the witness while the host still relies on it.
     ///
     /// # Errors
     /// Returns the reason if the request must be ignored. The state is unchanged in that case.

@@ -1,7 +1,7 @@
 //! Explains common mistakes in the setup of an MQTT broker connection, for both the agent and the witness.
 //!
 //! rustls reports errors in protocol terms such as `UnknownIssuer`. This module recognises the usual ones by
-//! their text, and adds a hint that names the setting to change. It also detects invisible characters that
+//! their text, and adds a hint that says which setting to change. It also detects invisible characters that
 //! were pasted into a configuration file.
 
 mod certificate_validity;

@@ -1,8 +1,8 @@
 //! Identifiers for hosts, their incarnations, and workloads.
 //!
 //! An *incarnation* is one membership of a host in the cluster. It lasts until the host reboots or leaves,
-//! and survives a restart of the agent. Votes and proofs of death refer to incarnations, so that a delayed
-//! message about a host is never applied to that host after a reboot.
+//! and survives a restart of the agent. Votes, and proofs that a host is off, refer to incarnations, so that
+//! a delayed message about a host is never applied to that host after a reboot.
 
 use core::fmt;
 

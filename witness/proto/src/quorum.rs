@@ -30,7 +30,7 @@ impl QuorumThreshold {
     /// has, or as many as the smaller site has and the witness.
     ///
     /// `unknown` counts the voters that are no longer in the configuration. They could be at either site, so
-    /// they count for both.
+    /// they are added to both sites.
     #[must_use]
     pub fn for_sites([first_site, second_site]: [usize; 2], unknown: usize) -> Self {
         let one_if_active = |mutant| usize::from(mutant::is_active(mutant));
@@ -78,16 +78,25 @@ impl QuorumThreshold {
 mod tests {
     use super::*;
 
-    /// Two hosts can disagree about the list of voters (the electorate). A vote counts only while its voter
-    /// is on every host's list, so both quorums are drawn from the shared voters, and must overlap there.
+    /// Two hosts can disagree about the list of voters (the electorate). Only voters that are on both lists
+    /// can contribute to their quorums. The two thresholds must therefore add up to more than the number of
+    /// those voters.
     #[test]
     fn two_quorums_share_a_vote_even_if_their_electorates_differ() {
         let electorates = || (0..=6).flat_map(|north| (0..=6).map(move |south| [north, south]));
-        for (ours, theirs) in electorates().flat_map(|ours| electorates().map(move |theirs| (ours, theirs))) {
-            let shared = ours[0].min(theirs[0]) + ours[1].min(theirs[1]);
-            let (first, second) =
-                (QuorumThreshold::for_sites(ours, 0), QuorumThreshold::for_sites(theirs, 0));
-            assert!(first.without_witness + second.min_votes(true) > shared, "{ours:?} and {theirs:?}");
+        for (first_electorate, second_electorate) in electorates().flat_map(|first_electorate| {
+            electorates().map(move |second_electorate| (first_electorate, second_electorate))
+        }) {
+            let shared_voters =
+                first_electorate[0].min(second_electorate[0]) + first_electorate[1].min(second_electorate[1]);
+            let (first, second) = (
+                QuorumThreshold::for_sites(first_electorate, 0),
+                QuorumThreshold::for_sites(second_electorate, 0),
+            );
+            assert!(
+                first.without_witness + second.min_votes(true) > shared_voters,
+                "{first_electorate:?} and {second_electorate:?}"
+            );
         }
     }
 

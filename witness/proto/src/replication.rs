@@ -48,7 +48,8 @@ pub struct SyncSet {
     /// The incarnations whose replicas are up to date, in ascending order. The writer is one of them.
     #[serde(rename = "complete")]
     pub complete_replicas: Vec<Incarnation, MAX_REPLICAS>,
-    /// The hosts that may take over even though they lack recent writes, within the setting `max_loss`.
+    /// The hosts that may take over even though they lack recent writes, provided that the loss is within the
+    /// `max_loss` setting.
     #[serde(default)]
     pub successors: SuccessorSet,
 }
@@ -139,8 +140,8 @@ impl SyncSet {
     #[must_use]
     pub fn to_disputed(&self, random: u64) -> Self {
         let new_generation = Self::next_generation(self.generations.iter().copied(), random);
-        let dropped = usize::from(self.generations.is_full());
-        let generations = self.generations.iter().skip(dropped).copied().chain([new_generation]).collect();
+        let drop_count = usize::from(self.generations.is_full());
+        let generations = self.generations.iter().skip(drop_count).copied().chain([new_generation]).collect();
         Self { generations, version: DISPUTED_VERSION, ..self.clone() }
     }
 
@@ -179,8 +180,8 @@ pub struct ReplicaNotice {
     pub sync_set: SyncSet,
     /// The state of the sender's replica.
     pub state: ReplicaState,
-    /// The replica has every write that was acknowledged at least this long ago. `None` if the lag is
-    /// unknown.
+    /// An upper bound on the replica's lag, if known. The replica has every write that was acknowledged at
+    /// least this long ago.
     pub max_lag: Option<Duration>,
     /// Whether the sync set is in effect. That means that the sender runs the workload with it, all other
     /// hosts with a replica have confirmed it, and it is on the sender's disk.

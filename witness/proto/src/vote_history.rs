@@ -13,7 +13,7 @@ use crate::{HostId, Incarnation, Time};
 /// A summary of one voter's votes, each for a view (a group of connected hosts) of up to `VIEW` hosts.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct VoteHistory<const VIEW: usize> {
-    /// The hosts in the latest vote, each with the time of the last vote that excluded it.
+    /// The hosts in the view of the latest vote, each with the time of the last vote that excluded it.
     #[serde(rename = "named")]
     included_hosts: Vec<(HostId, Time), VIEW>,
     /// The time of the latest vote, or the start of the process.
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_counts_as_excluded_at_process_start_and_by_each_vote_without_it() {
+    fn last_exclusion_is_the_start_or_the_latest_vote_without_the_host() {
         let [a, b, c] = [0, 1, 2].map(|id| Incarnation::new(HostId::new(id).unwrap(), [id; 8]));
         let mut votes = VoteHistory::<4>::new(Time(5));
         for (view, now, expected) in [

@@ -17,7 +17,8 @@ use heapless::Vec;
 use crate::mutant::{self, Mutant};
 use crate::{Duration, Incarnation, Time};
 
-/// A vote for one incarnation of a host and its view.
+/// A vote for one incarnation of a host and its view. An incarnation lasts until the host reboots or leaves
+/// the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease<const VIEW: usize> {
     /// The incarnation that received the vote. After a reboot, a host does not inherit its previous lease.
@@ -155,7 +156,8 @@ impl<const LEASES: usize, const VIEW: usize> Voter<LEASES, VIEW> {
         self.leases.retain(|lease| lease.holder != holder);
     }
 
-    /// Ends the silent period early. This is unsafe, and is used only for mutation testing.
+    /// Ends the silent period early. This breaks the protocol on purpose, and is used only for mutation
+    /// testing.
     pub(crate) fn end_silence(&mut self) {
         self.may_grant_from = Time(0);
     }

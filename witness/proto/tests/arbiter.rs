@@ -110,7 +110,8 @@ fn counterexample_2_a_delayed_request_does_not_replace_a_newer_lease() {
     );
 }
 
-/// If the sequence number were forgotten, a delayed request could replace the lease.
+/// The arbiter keeps the last sequence number of each incarnation in a fixed-size table. If it evicted the
+/// entry of a lease holder, a delayed request could replace that lease.
 #[test]
 fn a_full_table_does_not_evict_an_incarnation_with_an_unexpired_lease() {
     let mut witness: Arbiter<4, 2> = Arbiter::new(Time(0), LEASE, DRIFT);
@@ -169,7 +170,7 @@ fn a_full_table_evicts_the_least_recently_heard_incarnation() {
 /// If a restart moved the vote to the other half of a split cluster, each half would fence the other. See
 /// counterexample 13 in `PROTOCOL.md`.
 #[test]
-fn counterexample_13_a_witness_restart_in_a_split_serves_the_incumbent_first() {
+fn counterexample_13_a_restarted_witness_serves_the_incumbent_first() {
     let host_a = incarnation(0, 1);
     let host_b = incarnation(1, 1);
     let (mut old_witness, now) = ready_arbiter();
@@ -492,11 +493,11 @@ fn run_history(events: &[Event]) -> Result<u64, String> {
     let mut now = Time(10_000);
     let mut witness: Arbiter<3, 4> = Arbiter::new(now, LEASE, DRIFT);
     let mut ledger = GrantLedger::default();
-    let mut sent: Vec<WitnessRequest> = Vec::new();
+    let mut sent_requests: Vec<WitnessRequest> = Vec::new();
     let mut grant_count = 0;
 
     for event in events {
-        let arrived = match event {
+        let delivered_request = match event {
             Event::Wait { ms } => {
                 now = after_ms(now, *ms);
                 continue;
@@ -505,24 +506,25 @@ fn run_history(events: &[Event]) -> Result<u64, String> {
                 witness = Arbiter::new(now, LEASE, DRIFT);
                 continue;
             }
-            Event::Replay { .. } if sent.is_empty() => continue,
-            Event::Replay { request_index } => request_index.get(&sent).clone(),
+            Event::Replay { .. } if sent_requests.is_empty() => continue,
+            Event::Replay { request_index } => request_index.get(&sent_requests).clone(),
             Event::Request { sender_index, view_mask, kind, is_delayed } => {
                 let view: Vec<Incarnation> = (0..incarnations.len())
                     .filter(|index| index == sender_index || view_mask & (1 << index) != 0)
                     .map(|index| incarnations[index])
                     .collect();
-                let new_request = request(incarnations[*sender_index], sent.len() as u64 + 1, *kind, &view);
-                sent.push(new_request.clone());
+                let new_request =
+                    request(incarnations[*sender_index], sent_requests.len() as u64 + 1, *kind, &view);
+                sent_requests.push(new_request.clone());
                 if *is_delayed {
                     continue;
                 }
                 new_request
             }
         };
-        if witness.handle(&arrived, now) == Ok(WitnessVerdict::Granted) {
+        if witness.handle(&delivered_request, now) == Ok(WitnessVerdict::Granted) {
             grant_count += 1;
-            ledger.record(&arrived, now)?;
+            ledger.record(&delivered_request, now)?;
         }
     }
     Ok(grant_count)
@@ -540,7 +542,7 @@ proptest! {
     }
 }
 
-/// The property above would hold trivially for a witness that grants nothing.
+/// Guards `i3_unexpired_grants_never_conflict`, which would hold trivially if nothing were ever granted.
 #[test]
 fn the_random_histories_contain_grants() {
     use proptest::strategy::ValueTree;

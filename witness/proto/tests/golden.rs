@@ -102,9 +102,9 @@ fn check_heartbeat(heartbeat: &Heartbeat, text: &str) {
 #[test]
 fn heartbeats_of_version_1_match_their_golden_files() {
     check_heartbeat(&member_heartbeat(), include_str!("golden/heartbeat.hex"));
-    let farewell =
+    let leave_heartbeat =
         Heartbeat { presence: MemberPresence::Left, ..minimal_heartbeat(incarnation(5, 0x50), 77) };
-    check_heartbeat(&farewell, include_str!("golden/heartbeat-left.hex"));
+    check_heartbeat(&leave_heartbeat, include_str!("golden/heartbeat-left.hex"));
     check_heartbeat(&full_heartbeat(32, 32), include_str!("golden/heartbeat-full.hex"));
 }
 
@@ -162,7 +162,7 @@ fn heartbeats_of_versions_2_to_14_match_their_golden_files() {
     heartbeat.pending_power_offs = PendingPowerOffs::from_orders(0b10, 1 << 31);
     check_heartbeat(&heartbeat, include_str!("golden/heartbeat-offs.hex"));
 
-    // The files of the later versions have no unmanaged workloads, so this step changes a copy.
+    // The golden files of versions 13 and 14 have no unmanaged workloads, so add them only to a clone.
     let mut with_unmanaged = heartbeat.clone();
     let unmanaged = UnmanagedWorkload { workload: WorkloadId(9), remaining_secs: 7200 };
     with_unmanaged.admin_orders.unmanaged = [unmanaged].into_iter().collect();

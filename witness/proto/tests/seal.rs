@@ -1,11 +1,11 @@
 //! Tests *sealing*, the authenticated encryption of datagrams.
 //!
-//! A datagram must open only with the key, cluster name, message kind and header that it was sealed with.
-//! The header names the sender, its *incarnation* (a random id that changes when the sender reboots or
+//! A datagram must open only with the key, cluster name, message kind and header that it was sealed with. The
+//! header contains the sender, its *incarnation* (a random id that changes when the sender reboots or
 //! rejoins) and a sequence number, which serves as the nonce.
 //!
-//! The prefix of a test's name refers to a safety rule in `agent/ARCHITECTURE.md`. Rule 6 keeps secrets out
-//! of logs, and rule 7 says that forged or replayed messages have no effect.
+//! The prefix `safe_N` in a test's name refers to a safety rule in `agent/ARCHITECTURE.md`. Rule 6 keeps
+//! secrets out of logs, and rule 7 says that forged or replayed messages have no effect.
 #![cfg(feature = "seal")]
 
 use palisade_proto::seal::{
@@ -77,7 +77,7 @@ fn a_sealed_message_opens_with_its_header_and_plaintext() {
 }
 
 #[test]
-fn safe_7_opening_fails_with_another_cluster_key_or_kind() {
+fn safe_7_the_cluster_name_the_key_and_the_kind_must_all_match() {
     let datagram = seal(keyring("edge-a", &[1]), MessageKind::WitnessRequest, host(3), 42);
     assert_eq!(
         open(keyring("edge-b", &[1]), MessageKind::WitnessRequest, &datagram),

@@ -1,7 +1,7 @@
 //! Reads the definitions of the clusters that the witness serves.
 //!
-//! A cluster is defined either in the main configuration file, or in its own file in `clusters.d`. Only its
-//! own file may contain a key directly, because only that file is required to be private.
+//! A cluster is defined either in the main configuration file, or in a separate file in `clusters.d`. Inline
+//! keys are allowed only in a separate file, because the main file may be world-readable.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,8 +17,8 @@ use super::error::ConfigSource;
 use super::file_location::{self, RawSecretLocation};
 use super::{ConfigError, ReadFileFn, values};
 
-/// The limit on files in the directory (SAFE-12). This is several times the number of clusters that the
-/// witness is designed for.
+/// The maximum number of files in `clusters.d`, which bounds memory use (SAFE-12). This is several times the
+/// number of clusters that the witness is designed for.
 const MAX_CLUSTER_FILES: usize = 4096;
 
 /// The validated settings of one cluster.
@@ -110,7 +110,7 @@ impl ClusterConfigs {
         )
     }
 
-    /// Adds the cluster that the content of a private cluster file defines.
+    /// Parses the content of a file in `clusters.d`, and adds the cluster that it defines.
     pub(super) fn add_text(
         &mut self,
         source: &ConfigSource<'_>,

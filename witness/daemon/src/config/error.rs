@@ -1,6 +1,6 @@
 //! Error messages for an invalid configuration.
 //!
-//! An error names the file, line and column, and where possible shows an example of the correct line. The
+//! An error gives the file, line and column, and where possible shows an example of the correct line. The
 //! faulty line itself is never quoted, because it may contain a password (SAFE-6).
 
 use std::fmt;

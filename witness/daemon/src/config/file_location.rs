@@ -130,8 +130,8 @@ pub(super) fn read_private(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
             "other users can read or change the file. Its mode is {mode:04o}, but must be 0600"
         )));
     }
-    // The owner of /proc/self cannot be used here, because it is root for a process that has disabled core
-    // dumps.
+    // Do not derive the uid from the owner of /proc/self. This process has disabled core dumps, so that
+    // directory belongs to root.
     let own_uid = nix::unistd::geteuid().as_raw();
     if metadata.uid() != 0 && metadata.uid() != own_uid {
         return Err(io::Error::other(format!(
@@ -139,15 +139,15 @@ pub(super) fn read_private(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
             metadata.uid()
         )));
     }
-    read_limited(file, MAX_SECRET_BYTES)
+    read_open_file(file, MAX_SECRET_BYTES)
 }
 
 /// Reads a whole file, and fails if it is longer than `max_bytes`.
 pub(super) fn read_bounded(path: &Path, max_bytes: u64) -> io::Result<Zeroizing<Vec<u8>>> {
-    read_limited(File::open(path)?, max_bytes)
+    read_open_file(File::open(path)?, max_bytes)
 }
 
-fn read_limited(file: File, max_bytes: u64) -> io::Result<Zeroizing<Vec<u8>>> {
+fn read_open_file(file: File, max_bytes: u64) -> io::Result<Zeroizing<Vec<u8>>> {
     // Allocate the full size at once, because a growing vector would leave unwiped copies behind.
     let capacity = file.metadata()?.len().min(max_bytes).saturating_add(1);
     let mut bytes = Zeroizing::new(Vec::with_capacity(usize::try_from(capacity).unwrap_or(0)));

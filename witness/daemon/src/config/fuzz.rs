@@ -9,8 +9,8 @@ use palisade_proto::seal::MAX_CLUSTER_NAME;
 
 use super::*;
 
-/// Returns an error, junk or a valid key, depending on the name. No real file is opened, because the input
-/// could name any device.
+/// Returns an error, junk or a valid key, depending on a checksum of `location`. No real file is opened,
+/// because the fuzzer's input could contain the path of any device.
 fn fake_read_file(location: &FileLocation) -> Result<Zeroizing<Vec<u8>>, String> {
     let location = location.to_string();
     match location.bytes().map(usize::from).sum::<usize>() % 4 {

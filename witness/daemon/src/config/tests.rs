@@ -92,8 +92,8 @@ fn each_mistake_is_reported_with_its_line_and_column() {
     directory.write("open", &"5a".repeat(32), 0o644);
     directory.write("short", "5a\n", 0o600);
     directory.write("letters", &"xy".repeat(32), 0o600);
-    let key = "keys = [ { id = 1, file = \"DIR/key\" } ]";
-    let with_key_file = |file: &str| (key, format!("keys = [ {{ id = 1, file = \"{file}\" }} ]"));
+    let keys_line = "keys = [ { id = 1, file = \"DIR/key\" } ]";
+    let with_key_file = |file: &str| (keys_line, format!("keys = [ {{ id = 1, file = \"{file}\" }} ]"));
     // Each case replaces one piece of the valid configuration, and gives the expected error.
     let cases: Vec<((&str, String), &str)> = vec![
         (
@@ -142,13 +142,13 @@ fn each_mistake_is_reported_with_its_line_and_column() {
             "line 6, column 10: DIR/letters: character 1 of the key is not a hexadecimal digit",
         ),
         (with_key_file("key"), "line 6, column 10: `file` is not an absolute path"),
-        ((key, "keys = []".into()), "line 6, column 8: the list of keys is empty. Add a key"),
+        ((keys_line, "keys = []".into()), "line 6, column 8: the list of keys is empty. Add a key"),
         (
-            (key, "keys = [ { id = 1 } ]".into()),
+            (keys_line, "keys = [ { id = 1 } ]".into()),
             "line 6, column 10: a secret needs exactly one of `file` and `credential`",
         ),
         (
-            (key, "keys = [ { id = 1, credential = \"../x\" } ]".into()),
+            (keys_line, "keys = [ { id = 1, credential = \"../x\" } ]".into()),
             "line 6, column 10: `credential` is not a valid name of a credential",
         ),
         (("id = 2", "id = 1".into()), "line 11, column 8: two keys have the id 1. Give each key its own id"),
@@ -219,9 +219,9 @@ fn each_mistake_is_reported_with_its_line_and_column() {
         assert_eq!(error, expected, "{from} -> {to}");
         assert!(!error.contains("hunter2"));
     }
-    let without_clusters = directory.read("broker = \"mqtt://b\"\n").unwrap_err();
+    let no_cluster_error = directory.read("broker = \"mqtt://b\"\n").unwrap_err();
     assert_eq!(
-        without_clusters,
+        no_cluster_error,
         "no cluster is configured. Run `palisade keygen witness` on a host, and copy the resulting file into DIR/clusters.d"
     );
 }
@@ -231,7 +231,7 @@ fn each_mistake_is_reported_with_its_line_and_column() {
 const EDGE_A: &str = include_str!("../../doc/edge-a.toml");
 
 #[test]
-fn a_cluster_may_have_a_file_of_its_own_with_its_key() {
+fn a_cluster_file_may_contain_an_inline_key() {
     let directory = TempDir::new("files");
     directory.write("clusters.d/edge-a.toml", EDGE_A, 0o600);
     // An editor's backup file must be ignored.
@@ -318,15 +318,15 @@ fn partial_tls_settings_are_rejected() {
         directory.write("none.pem", "hunter2", 0o600);
         directory.read(&text).unwrap_err()
     };
-    let stray = error("broker = \"mqtt://b\"\nca = \"/ca\"");
+    let error_without_tls = error("broker = \"mqtt://b\"\nca = \"/ca\"");
     assert_eq!(
-        stray,
+        error_without_tls,
         "line 2, column 6: `ca`, `certificate` and `key` cannot be used with a broker address that begins with mqtt://. Write mqtts://"
     );
     if !cfg!(feature = "tls") {
-        let refused = error("broker = \"mqtts://b\"");
+        let unsupported_error = error("broker = \"mqtts://b\"");
         assert!(
-            refused.starts_with(
+            unsupported_error.starts_with(
                 "line 1, column 10: this program has no TLS support. Install palisade-witness-tls"
             )
         );
@@ -352,7 +352,7 @@ fn partial_tls_settings_are_rejected() {
 }
 
 #[test]
-fn a_broker_is_a_name_or_an_address_with_or_without_a_port() {
+fn broker_addresses_are_parsed_with_an_optional_port() {
     let broker = |text: &str| values::parse_broker_address(text).map(|broker| broker.to_string()).ok();
     for (text, expected) in [
         ("mqtt://broker.example", "mqtt://broker.example:1883"),

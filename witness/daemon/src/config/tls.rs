@@ -47,8 +47,8 @@ impl RawTlsConfig {
         read_file: ReadFileFn,
     ) -> Result<Option<TlsClientConfig>, ConfigError> {
         if !broker.uses_tls {
-            let stray_span = self.ca.or(self.certificate).map(|text| text.span());
-            return match stray_span.or(self.key.map(|key| key.span())) {
+            let tls_setting_span = self.ca.or(self.certificate).map(|text| text.span());
+            return match tls_setting_span.or(self.key.map(|key| key.span())) {
                 None => Ok(None),
                 Some(span) => Err(source.error(
                     span,

@@ -10,11 +10,11 @@ use super::BrokerAddress;
 
 const MQTT_PORT: u16 = 1883;
 const MQTTS_PORT: u16 = 8883;
-/// The limits for how long a vote is valid. No broker is fast enough for a shorter lease, and a longer one
-/// has no use.
+/// The limits for how long a vote is valid. No broker is fast enough for a shorter lease, and nothing is
+/// gained by a longer one.
 const MIN_LEASE: Duration = Duration::ms(50);
 const MAX_LEASE: Duration = Duration::secs(60);
-/// A clock whose rate is off by more than 20 % is broken.
+/// The highest accepted drift. A clock whose rate is off by more than 20 % is broken.
 const MAX_DRIFT: ClockDrift = ClockDrift { ppm: 200_000 };
 
 /// Accepts a name that matches `[a-z0-9-]{1,32}`.

@@ -25,7 +25,8 @@ use crate::cluster::{FixedSizeCluster, ServedCluster};
 
 /// Enough requests to fill the tables of a small cluster, and to let votes expire.
 const MAX_REQUESTS: usize = 64;
-/// The possible delays between two requests. Some exceed the lease, and one the lifetime of a beacon.
+/// The possible delays between two requests. Some exceed the lease, and the longest exceeds the time for
+/// which the witness assumes that a silent cluster is still running.
 const TIME_STEPS_MS: [u64; 8] = [0, 1, 100, 500, 1100, 16_000, 3, 40];
 const LEASE: Duration = Duration::ms(1000);
 const DRIFT: ClockDrift = ClockDrift { ppm: 10_000 };
@@ -44,7 +45,7 @@ fn config(name: &str, hosts: usize) -> ClusterConfig {
 ///
 /// # Panics
 /// Panics if the witness answers a forged or replayed request, addresses an answer wrongly, grants two
-/// conflicting votes, or grants a vote in its silent period after a start.
+/// conflicting votes, or grants a vote during its silent period (the first lease period after it starts).
 pub fn fuzz_witness_request(bytes: &[u8]) {
     let mut bytes = FuzzInput::new(bytes);
     if bytes.read_u8().is_multiple_of(4) {
@@ -129,25 +130,25 @@ fn fuzz_sealed_requests(bytes: &mut FuzzInput<'_>) {
         // One request in 16 gets a flipped bit.
         if corruption_choice >= 0xf0 {
             datagram[usize::from(bytes.read_u16()) % len] ^= 1 << (corruption_choice & 7);
-            let dropped = cluster.answer_request(from.host, datagram, now, seq, &mut out);
+            let result = cluster.answer_request(from.host, datagram, now, seq, &mut out);
             assert!(
-                matches!(dropped, Err(DropReason::UnsealFailed(_))),
-                "the witness accepted a damaged request: {dropped:?}"
+                matches!(result, Err(DropReason::UnsealFailed(_))),
+                "the witness accepted a damaged request: {result:?}"
             );
             continue;
         }
         let other_host = HostId::new(from.host.number() + 1).unwrap();
-        let on_wrong_topic = cluster.answer_request(other_host, datagram, now, seq, &mut out);
+        let wrong_topic_result = cluster.answer_request(other_host, datagram, now, seq, &mut out);
         assert_eq!(
-            on_wrong_topic,
+            wrong_topic_result,
             Err(DropReason::SenderTopicMismatch),
             "the witness accepted a request on another host's topic"
         );
         let Ok(len) = cluster.answer_request(from.host, datagram, now, seq, &mut out) else { continue };
-        let replayed = cluster.answer_request(from.host, datagram, now, seq + 1, &mut [0; MAX_DATAGRAM]);
+        let replay_result = cluster.answer_request(from.host, datagram, now, seq + 1, &mut [0; MAX_DATAGRAM]);
         let verdict = open_answer(&mut answer_opener, &out[..len], from, request_seq, seq);
         assert!(
-            matches!(replayed, Err(DropReason::Ignored(IgnoreReason::OldSeq)))
+            matches!(replay_result, Err(DropReason::Ignored(IgnoreReason::OldSeq)))
                 || verdict == WitnessVerdict::CapacityExceeded,
             "SAFE-7: the witness answered a replayed request"
         );
@@ -206,7 +207,7 @@ fn open_answer(
 }
 
 /// Checks a new vote against the unexpired ones, and records it. Two holders may have votes at the same time
-/// only if each is in the other's view.
+/// only if each is in the other's view (the set of hosts that it can reach).
 fn check_grant(grants: &mut Vec<Grant>, request: &WitnessRequest, now: Time, silent_until: Time) {
     assert!(now >= silent_until, "the witness granted a request during its silent period after a start");
     assert!(request.view.contains(request.from) && request.lease == LEASE && request.drift == DRIFT);

@@ -48,8 +48,8 @@ fn a_thousand_clusters_fit_into_three_megabytes_before_and_after_a_reload() {
         // The released binary is optimized and statically linked. Other builds map far more code or the whole
         // C library, so only their anonymous memory counts.
         let is_release_build = cfg!(all(target_env = "musl", not(debug_assertions)));
-        let counted_kib = if is_release_build { rss_kib } else { anonymous_kib };
-        assert!(counted_kib <= MAX_RSS_KIB, "{phase}: {counted_kib} KiB");
+        let budgeted_kib = if is_release_build { rss_kib } else { anonymous_kib };
+        assert!(budgeted_kib <= MAX_RSS_KIB, "{phase}: {budgeted_kib} KiB");
         witness.signal(Signal::SIGHUP);
         witness.wait_for_line("listening");
     }

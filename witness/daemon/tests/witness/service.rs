@@ -82,8 +82,8 @@ fn the_witness_subscribes_again_after_the_broker_restarts() {
     );
 }
 
-/// Hosts may form a new cluster (a cold start) only if the witness has not heard from the old one for 15 s.
-/// Time without a broker does not count, because the witness may have missed beacons.
+/// Hosts may form a new cluster (a cold start) only if the witness has not heard from the previous cluster
+/// for 15 s. Time without a broker does not count, because the witness may have missed beacons.
 #[test]
 #[ignore = "needs mosquitto"]
 fn the_witness_refuses_a_cold_start_right_after_it_reconnects() {
@@ -250,13 +250,13 @@ fn safe_7_forged_and_replayed_messages_are_dropped_and_counted() {
     assert_eq!(host_a.next_answer().verdict, WitnessVerdict::BeaconNoted);
     host_a.publish(&topic, false, replay.clone());
 
-    let mut corrupted = host_a.seal_request(WitnessRequestKind::Beacon, &[]);
-    *corrupted.last_mut().unwrap() ^= 1;
-    host_a.publish(&topic, false, corrupted);
+    let mut corrupted_request = host_a.seal_request(WitnessRequestKind::Beacon, &[]);
+    *corrupted_request.last_mut().unwrap() ^= 1;
+    host_a.publish(&topic, false, corrupted_request);
 
-    let other_key = keyring("edge-a", [7; 32]);
+    let wrong_keyring = keyring("edge-a", [7; 32]);
     let mut sealer = Sealer::new(
-        &other_key,
+        &wrong_keyring,
         MessageKind::WitnessRequest,
         MessageSender::Host(incarnation(0).host),
         incarnation(0).id,
@@ -264,13 +264,13 @@ fn safe_7_forged_and_replayed_messages_are_dropped_and_counted() {
     .unwrap();
     let mut out = [0; MAX_DATAGRAM];
     let len = sealer.seal(1 << 40, b"\x01", &mut out).unwrap();
-    let wrongly_sealed = out[..len].to_vec();
-    host_a.publish(&topic, false, wrongly_sealed);
+    let request_with_wrong_key = out[..len].to_vec();
+    host_a.publish(&topic, false, request_with_wrong_key);
 
     // A valid request is published on the topics of another cluster and of another host.
-    let misrouted = host_a.seal_request(WitnessRequestKind::Beacon, &[]);
-    host_a.publish("palisade/edge-b/witness/ask/0", false, misrouted.clone());
-    host_a.publish("palisade/edge-a/witness/ask/1", false, misrouted);
+    let misrouted_request = host_a.seal_request(WitnessRequestKind::Beacon, &[]);
+    host_a.publish("palisade/edge-b/witness/ask/0", false, misrouted_request.clone());
+    host_a.publish("palisade/edge-a/witness/ask/1", false, misrouted_request);
     host_a.publish("palisade/edge-a/witness/ask/77", false, replay.clone());
     host_a.publish("palisade/edge-z/witness/ask/0", false, replay);
 
@@ -286,7 +286,8 @@ fn safe_7_forged_and_replayed_messages_are_dropped_and_counted() {
     let view_without_sender = host_a.seal_request(VOTE, &[incarnation(1)]);
     host_a.publish(&topic, false, view_without_sender);
 
-    // The broker keeps the order of messages, so this would fail if an invalid one had been answered.
+    // The broker preserves the order of messages. If the witness had answered an invalid message, that answer
+    // would arrive first, and `request` would panic.
     assert_eq!(host_a.request(VOTE, &[incarnation(0)]), WitnessVerdict::Granted);
 
     witness.signal(Signal::SIGTERM);

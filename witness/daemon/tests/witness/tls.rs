@@ -10,7 +10,7 @@ use crate::support::{TempDir, free_port, start_tls_broker, start_witness, write_
 
 #[test]
 #[ignore = "needs openssl and mosquitto"]
-fn the_witness_and_the_broker_connect_only_with_certificates_of_the_same_ca() {
+fn mutual_tls_requires_certificates_from_the_same_ca() {
     // Each directory has its own certificate authority (CA). The broker uses the first one.
     let directory = TempDir::new();
     let other_directory = TempDir::new();

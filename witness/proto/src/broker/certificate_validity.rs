@@ -9,7 +9,7 @@ const SECONDS_PER_DAY: u64 = 86_400;
 /// No certificate can have a later year (RFC 5280, "Validity").
 const MAX_YEAR: u64 = 9999;
 
-/// A certificate that is not valid at the time which this host's clock shows.
+/// A certificate that is expired or not valid yet, according to this host's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CertificateValidityError {
     /// This host's time, in seconds since 1970.

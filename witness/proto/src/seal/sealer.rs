@@ -9,7 +9,8 @@ use super::{Keyring, KeyringError, MessageKind, MessageOrigin, MessageSender, Se
 use crate::wire::{HEADER_LEN, TAG_LEN};
 use crate::{IncarnationId, Seq};
 
-/// Seals the messages of one kind that one sender sends between its start and its next reboot or rejoin.
+/// Seals (encrypts and authenticates) one sender's messages of one kind. The sender needs a new sealer
+/// whenever its incarnation id changes, that is, after each reboot or rejoin.
 #[derive(Debug)]
 pub struct Sealer {
     cluster: ClusterName,

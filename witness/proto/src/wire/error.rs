@@ -1,7 +1,11 @@
 //! The errors of encoding and decoding a message.
 //!
-//! A heartbeat must use the lowest version that has all its fields. Several errors therefore report a version
-//! whose new fields are empty.
+//! A heartbeat must use the lowest version that has all its fields. A heartbeat is therefore rejected if the
+//! fields that its version introduced are empty.
+//!
+//! An *incarnation* is one membership of a host, which ends when the host reboots or leaves. An *echo*
+//! acknowledges another host's packet, and a *grant* is a vote for that packet's sender. A *notice* describes
+//! one replica of a workload's data.
 
 use core::fmt;
 
@@ -158,7 +162,7 @@ pub enum DecodeError {
     VerifiedBlockNotListed,
     /// A heartbeat of version 2 has no firewall blocks.
     MissingFirewallBlocks,
-    /// A heartbeat of version 3 has neither failed probes nor orders of operators.
+    /// A heartbeat of version 3 has neither failed probes nor operator orders.
     MissingProbesAndOrders,
     /// A heartbeat of version 4 has no host in maintenance.
     MissingMaintenance,
@@ -176,9 +180,11 @@ pub enum DecodeError {
     /// The replica notices or their generations are not in strictly ascending order, or a heartbeat of
     /// version 8 has no notice.
     ReplicaNoticesNotSorted,
-    /// There is not one set of successors for each notice, or a heartbeat of version 9 has no successor.
+    /// The number of successor sets differs from the number of notices, or a heartbeat of version 9 has no
+    /// successor.
     SuccessorCountMismatch,
-    /// There is not one age for each replica, or a heartbeat of version 10 has neither ages nor a migration.
+    /// The number of notice ages differs from the number of replicas, or a heartbeat of version 10 has
+    /// neither ages nor a migration.
     NoticeAgeCountMismatch,
     /// A heartbeat of version 11 has no power-off order, or the fields that version 13 adds are all zero.
     MissingPowerOffs,
@@ -187,8 +193,8 @@ pub enum DecodeError {
     /// The unmanaged workloads are not in strictly ascending order, or the fields that version 12 adds are
     /// empty.
     UnmanagedNotSorted,
-    /// There is not one standby entry for each notice, or the entries in a heartbeat of version 14 are all
-    /// empty.
+    /// The number of standby entries differs from the number of notices, or the entries in a heartbeat of
+    /// version 14 are all empty.
     StandbyCountMismatch,
 }
 

@@ -135,22 +135,22 @@ impl LoadGenerator {
         let mut latencies = Vec::with_capacity(total);
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                let mut sent = 0;
-                while sent < total {
-                    let due = requests_in(start.elapsed()).min(total);
+                let mut sent_count = 0;
+                while sent_count < total {
+                    let due_count = requests_in(start.elapsed()).min(total);
                     let mut burst = Vec::new();
                     if is_ping_pending.swap(false, Relaxed) {
                         burst.extend([PINGRESP, 0]);
                     }
-                    for index in sent..due {
+                    for index in sent_count..due_count {
                         let seq = first_seq + (index / cluster_count) as u64;
                         burst.extend(requesters[index % cluster_count].request_packet(seq));
                     }
-                    for index in sent..due {
+                    for index in sent_count..due_count {
                         sent_at_ns[index % cluster_count].store(now_ns(), Relaxed);
                     }
                     writer.write_all(&burst).unwrap();
-                    sent = due;
+                    sent_count = due_count;
                     // Polling no file descriptors sleeps for the timeout.
                     poll(&mut [], BURST_INTERVAL_MS).unwrap();
                 }

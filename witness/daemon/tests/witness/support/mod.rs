@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// The timeout of every wait. It is generous, so that tests pass on a heavily loaded machine.
+/// The timeout of every wait. The value is generous, so that tests pass on a heavily loaded machine.
 pub(crate) const WAIT_LIMIT: Duration = Duration::from_secs(120);
 
 /// A temporary directory for one test, which is removed when it is dropped.

@@ -1,7 +1,8 @@
 //! Decodes a heartbeat in the layout that the parent module describes.
 //!
-//! The decoder is strict. It rejects fields that contradict each other, lists that are not sorted, and a
-//! version whose own section is empty, because the encoder would have chosen a lower version.
+//! The decoder is strict. It rejects fields that contradict each other, and lists that are not sorted. Each
+//! version appends one *section* of fields. A heartbeat whose last section is empty is rejected too, because
+//! the encoder would have chosen a lower version.
 
 use heapless::Vec;
 use serde::Deserialize;
@@ -97,7 +98,7 @@ impl<'a> SectionReader<'a> {
     }
 }
 
-/// Rejects a heartbeat of version 2, 3 or 4 whose own section is empty.
+/// Rejects a heartbeat of version 2, 3 or 4 if the section that this version adds is empty.
 fn check_versions_2_to_4(version: u8, sections: &Sections<'_>) -> Result<(), DecodeError> {
     if version == PEER_FIREWALL_VERSION && sections.firewall.blocks == 0 {
         return Err(if sections.firewall.verified_blocks == 0 {
@@ -162,7 +163,8 @@ fn check_unmanaged(version: u8, sections: &Sections<'_>) -> Result<(), DecodeErr
     if is_missing || !is_sorted { Err(DecodeError::UnmanagedNotSorted) } else { Ok(()) }
 }
 
-/// Resolves the references to the table, and checks the fields of the body.
+/// Builds the heartbeat and validates the fields of `body`. Those fields refer to hosts by their index in
+/// `body.table`, which lists each incarnation (membership of a host) once.
 fn build_heartbeat(
     from: Incarnation,
     seq: Seq,

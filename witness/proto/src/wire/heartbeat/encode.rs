@@ -1,8 +1,10 @@
 //! Encodes a heartbeat in the layout that the parent module describes.
 //!
-//! A heartbeat that is too large is not an error at first. The encoder omits information that can wait for a
-//! later heartbeat, piece by piece, until the rest fits. Lists are sorted, so that equal heartbeats have
-//! equal bytes.
+//! If a heartbeat is too large, the encoder omits information that can wait for a later heartbeat, piece by
+//! piece, until the rest fits. Lists are sorted, so that equal heartbeats have equal bytes.
+//!
+//! An *incarnation* is one membership of a host. The heartbeat's *table* lists each incarnation once, and the
+//! other fields refer to the table's entries by index.
 
 use heapless::Vec;
 use serde::Serialize;
