@@ -23,7 +23,7 @@ pub struct BackupListing {
     #[serde(default)]
     #[serde(rename = "listed")]
     pub by_repository: BTreeMap<String, Vec<ListedBackup>>,
-    /// Absent if the ledger was last written by release 0.4.0.
+    /// What the backups have in common. Absent if the ledger was last written by release 0.4.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<BackupScope>,
 }

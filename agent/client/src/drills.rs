@@ -25,7 +25,7 @@ pub struct DrillFault {
 }
 
 impl DrillFault {
-    /// Returns the host that injects the fault through packet filter rules, for a host or link drill.
+    /// Returns the target host of a host or link drill. That host injects the fault with packet filter rules.
     #[must_use]
     pub fn host(&self) -> Option<&str> {
         match self.kind {
@@ -79,7 +79,7 @@ pub enum DrillStage {
     /// The fault is about to begin, or has begun.
     #[serde(rename = "fault")]
     InjectingFault,
-    /// The fault may no longer be injected. The drill waits for the cluster to recover.
+    /// The fault is over, and must not be injected again. The drill waits for the cluster to recover.
     #[serde(rename = "ending")]
     Recovering,
     /// The report is complete.

@@ -28,9 +28,10 @@ pub struct FailbackTracker(BTreeMap<String, FailbackState>);
 struct FailbackState {
     /// Identifies the home's current run. When the home reboots, the state is reset.
     home_incarnation: Option<String>,
-    /// Since when the workload has been able to move home without interruption.
+    /// The time since which nothing has prevented the workload from moving home.
     ready_since_ms: Option<u64>,
-    /// Whether an attempt has failed. Each attempt interrupts the workload, so it is not repeated.
+    /// Whether an attempt to move home has failed. Each attempt interrupts the workload, so there is no
+    /// retry.
     has_failed: bool,
 }
 
@@ -52,8 +53,8 @@ impl FailbackTracker {
         local_time: Option<(u8, u16)>,
     ) -> Option<String> {
         let candidates = candidates(cluster, status);
-        // A failed move can leave the workload down, and so not a candidate. The failure must still be
-        // remembered when the workload runs again.
+        // A failed move can leave the workload down, which removes it from the candidates. Keep its state
+        // anyway, so that the move is not retried once the workload runs again.
         self.0.retain(|name, state| {
             let is_candidate = candidates.iter().any(|away| away.workload.name == *name);
             let is_down = status.workload_named(name).is_some_and(|workload| workload.is_down());
@@ -167,15 +168,15 @@ mod tests {
     fn a_failback_waits_for_its_time_window() {
         let cluster = cluster();
         let mut tracker = FailbackTracker::default();
-        let mut busy = status();
-        busy.notes.push(NoteHead {
+        let mut status_with_running_plan = status();
+        status_with_running_plan.notes.push(NoteHead {
             name: "plan-x".to_owned(),
             runs_on: Some("a".to_owned()),
             ..NoteHead::default()
         });
         assert_eq!(tracker.next_due(&cluster, &status(), 0, NIGHT), None);
         assert_eq!(tracker.next_due(&cluster, &status(), 60 * MINUTE, Some((0, 12 * 60))), None);
-        assert_eq!(tracker.next_due(&cluster, &busy, 61 * MINUTE, NIGHT), None);
+        assert_eq!(tracker.next_due(&cluster, &status_with_running_plan, 61 * MINUTE, NIGHT), None);
         assert_eq!(tracker.next_due(&cluster, &status(), 62 * MINUTE, NIGHT).as_deref(), Some("db"));
         tracker.record_move("db", false);
         assert_eq!(

@@ -8,7 +8,7 @@ use crate::routes::{self, AgentError};
 use crate::status::{DepartureKind, Forecast};
 
 /// The HTTP status with which an agent of version 0.3 rejects the request.
-const BAD_QUERY: u16 = 400;
+const BAD_REQUEST_STATUS: u16 = 400;
 
 /// The hosts whose loss is to be forecast.
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +30,7 @@ pub fn request_forecast(
     departure: DepartureKind,
 ) -> Result<Forecast, String> {
     routes::forecast(hosts, departure).send(socket).map_err(|error| {
-        if error.is_unknown_route() || matches!(error, AgentError::Refused { status: BAD_QUERY, .. }) {
+        if error.is_unknown_route() || matches!(error, AgentError::Refused { status: BAD_REQUEST_STATUS, .. }) {
             return "the agent on this host is of an earlier release, and gives no forecast. Run `systemctl restart palisade`".to_owned();
         }
         error.to_string()

@@ -17,7 +17,7 @@ pub const JOB_RECORD: Format = Format(1);
 /// The list of things to clean up if a job is interrupted. Version 1 is a JSON array, so it has no `format`
 /// field.
 pub const JOB_LEFTOVERS: Format = Format(1);
-/// A note, which holds a plan run, a drill, their schedule, the notifications or the ledger of a backup.
+/// A note: a document that the hosts share, such as the state of a drill or a list of backups.
 pub const NOTE: Format = Format(1);
 /// The JSON of a notification.
 pub const NOTIFICATION: Format = Format(1);
@@ -48,9 +48,9 @@ pub const SPOOL: Format = Format(1);
 pub const ACCEPTED_ORDERS: Format = Format(1);
 /// The result of `palisade check watchdog`.
 pub const WATCHDOG_TEST: Format = Format(1);
-/// The findings about a host's parts that operators have accepted.
+/// The hardware faults of a host that operators have acknowledged.
 pub const ACCEPTED_FINDINGS: Format = Format(1);
-/// The parts of a host, their findings, and the position in the BMC's event log.
+/// The hardware parts of a host, their faults, and the position in the BMC's event log.
 pub const HOST_PARTS: Format = Format(1);
 /// A host's record of the workloads that it has run and reached.
 pub const WORKLOAD_HISTORY: Format = Format(1);
@@ -79,7 +79,7 @@ pub enum DocumentError {
 
 /// A value as it is stored, with the field `format` before the value's own fields.
 #[derive(Debug, Serialize)]
-pub struct Numbered<'a, T> {
+pub struct Versioned<'a, T> {
     format: Format,
     #[serde(flatten)]
     value: &'a T,
@@ -92,8 +92,8 @@ struct VersionField {
 
 impl Format {
     /// Wraps a struct so that it is serialised with this version.
-    pub fn versioned<T: Serialize>(self, value: &T) -> Numbered<'_, T> {
-        Numbered { format: self, value }
+    pub fn versioned<T: Serialize>(self, value: &T) -> Versioned<'_, T> {
+        Versioned { format: self, value }
     }
 
     /// Serialises a struct as JSON, with this version.
@@ -209,7 +209,7 @@ mod tests {
     use crate::plans::PlanRun;
 
     #[test]
-    fn only_a_higher_number_in_the_outermost_object_is_newer() {
+    fn only_the_top_level_format_field_is_checked() {
         for (text, is_newer) in [
             (r#"{"format":2,"renamed":[]}"#, true),
             (" {\n\"a\": 1, \"format\": 18446744073709551615 }\n", true),
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_file_is_neither_absent_nor_damaged() {
+    fn read_if_intact_fails_only_for_a_newer_format() {
         let path = std::env::temp_dir().join(format!("palisade-format-{}", std::process::id()));
         let read = || JOB_RECORD.read_if_intact::<JobRecord>(&path);
         assert_eq!(read().unwrap(), None);

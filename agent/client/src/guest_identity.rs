@@ -25,8 +25,9 @@ use crate::format_versions::GUEST_STATE;
 /// The parent of this host's per-guest folders, each of which is named after the setting `domain`.
 pub const LOCAL_STATE_FOLDER: &str = "/var/lib/palisade/guests";
 const RECORD_FILE: &str = "identity.json";
-/// Two changes within one tick of the kernel's clock give a folder the same modification time. A time that is
-/// more recent than this may therefore stay the same despite a further change.
+/// The age that a folder's modification time must have before it can be used to detect changes. Two changes
+/// within one tick of the kernel's clock get the same modification time, so a very recent time could hide a
+/// second change.
 const TIMESTAMP_RESOLUTION: Duration = Duration::from_millis(100);
 
 static LOCAL_LOOKUP: LazyLock<Mutex<GuestLookup>> = LazyLock::new(|| {
@@ -48,9 +49,10 @@ pub struct GuestIdentity {
     pub is_last_host: bool,
 }
 
-/// Returns the libvirt name of the guest whose setting is `domain`.
+/// Returns the current libvirt name of the guest that is configured as `domain`.
 ///
-/// If libvirt does not have the guest, the result is a name that does not refer to an unrelated guest.
+/// If libvirt does not have the guest, the result is its recorded name. If an unrelated guest has taken that
+/// name, the result is the UUID instead, which matches no guest's name.
 #[must_use]
 pub fn libvirt_name(domain: &str) -> String {
     lock(&LOCAL_LOOKUP).libvirt_name(domain)

@@ -31,8 +31,8 @@ pub struct GuestSpec {
     pub state_setting: Option<PathBuf>,
     /// The path of the first storage that the workload requires.
     pub storage: Option<PathBuf>,
-    /// Whether the guest's disks appear only after an earlier part or another workload has started on this
-    /// host.
+    /// Whether the guest's disks appear only after something else has started on this host: an earlier part
+    /// of its workload, or another workload.
     pub gets_disks_later: bool,
 }
 
@@ -54,8 +54,9 @@ pub fn status_file(domain: &str) -> PathBuf {
 /// Whether libvirt's status file shows the guest as arriving, or as paused for the last step of a live
 /// migration.
 ///
-/// Callers use this to avoid starting programs, which would compete with libvirt for CPU time and prolong the
-/// pause. `false` is always safe, because the caller then asks libvirt itself.
+/// Callers use this instead of starting a program to query libvirt, because that program would compete with
+/// libvirt for CPU time and prolong the pause. `false` is always safe, because the caller then asks libvirt
+/// itself.
 #[must_use]
 pub fn is_waiting_in_migration(domain: &str) -> bool {
     let status = std::fs::read_to_string(status_file(domain));
@@ -181,7 +182,7 @@ pub enum GuestKeeperCommand {
         domain: String,
         /// The step to run.
         step: GuestStep,
-        /// After this time the agent no longer waits, and another host may start the guest.
+        /// How long the agent waits for the result. After that, another host may start the guest.
         #[serde(rename = "within_ms")]
         timeout_ms: u64,
     },
@@ -222,7 +223,7 @@ pub enum GuestKeeperMessage {
     /// The result of the request with this number. Only [`GuestStep::PrepareStart`] returns a start method.
     #[serde(rename = "Answer")]
     StepResult(u64, Result<Option<GuestStartMethod>, String>),
-    /// The result of checking the named guest has changed.
+    /// The keeper's check of the guest with this name has a new result.
     #[serde(rename = "Read")]
     NewReading(String, Box<GuestReading>),
     /// The guest with this name may have started, paused or ended.

@@ -162,8 +162,8 @@ pub struct PartReading {
     /// is broken.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_ignored_by_placement: bool,
-    /// Identifies the finding, leaving out values that drift. An acceptance ends when the key gains a new
-    /// word or a worse number.
+    /// A short text that identifies the finding, such as `eth0 and eth1`, without values that fluctuate. An
+    /// operator's acceptance of the finding ends when this text gains a new word or a worse number.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[serde(rename = "condition")]
     pub finding_key: String,
@@ -205,9 +205,10 @@ pub enum PartTracking {
     /// An array, a pool or a mapped device. A healthy one may come and go, but a fault persists if the device
     /// disappears.
     Array,
-    /// The finding comes from a counter that a boot resets, so it ends only by acceptance.
+    /// The finding comes from an error counter. A reboot resets the counter without repairing anything, so
+    /// the finding lasts until an operator accepts it.
     ErrorCounter,
-    /// The finding is an entry of the BMC's event log, so it ends only by acceptance.
+    /// The finding is an entry of the BMC's event log, and lasts until an operator accepts it.
     LogEntry,
     /// The part may come and go, and its findings end with healthy readings.
     #[default]
@@ -388,7 +389,7 @@ impl PartReport {
         self.reading.state.is_finding() && self.is_confirmed && !self.is_accepted
     }
 
-    /// Whether the part has an active finding for which the cluster prefers other hosts.
+    /// Whether the part has an active finding that makes the cluster prefer other hosts for workloads.
     #[must_use]
     pub fn affects_placement(&self) -> bool {
         self.has_active_finding() && (!self.reading.is_ignored_by_placement || self.blocks_placement())

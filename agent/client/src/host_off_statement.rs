@@ -5,8 +5,8 @@
 //! PROTOCOL.sshsig). Anyone can check it with `ssh-keygen -Y verify`, so the journal still proves years later
 //! who said what.
 //!
-//! This module only establishes what the statement says and who signed it. The engine decides whether to act
-//! on it. For example, the engine refuses a statement about a host that is still sending heartbeats.
+//! This module only establishes what the statement says and who signed it. The agent's engine decides whether
+//! to act on it. For example, the engine refuses a statement about a host that is still sending heartbeats.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -351,18 +351,21 @@ mod tests {
         }
         let hour = Duration::from_secs(3600);
         for now in [made + hour, made - hour] {
-            let stale = statement().check_matches(expected, now).unwrap_err();
-            assert_eq!(stale, StatementError::Stale { made, now });
+            let stale_error = statement().check_matches(expected, now).unwrap_err();
+            assert_eq!(stale_error, StatementError::Stale { made, now });
             assert!(
-                stale.to_string().contains("2026-11-29T07:00:00Z")
-                    && stale.to_string().contains("set the clock")
+                stale_error.to_string().contains("2026-11-29T07:00:00Z")
+                    && stale_error.to_string().contains("set the clock")
             );
         }
         for index in 0..expected.len() {
             let mut other = expected;
             other[index] = "x";
-            let refused = statement().check_matches(other, made).unwrap_err();
-            assert!(matches!(&refused, StatementError::Other { here, .. } if here == "x"), "{refused}");
+            let mismatch_error = statement().check_matches(other, made).unwrap_err();
+            assert!(
+                matches!(&mismatch_error, StatementError::Other { here, .. } if here == "x"),
+                "{mismatch_error}"
+            );
         }
     }
 
@@ -379,42 +382,42 @@ mod tests {
         let bert = generate_key(&dir, "bert", "ed25519");
         generate_key(&dir, "mallory", "ed25519");
         generate_key(&dir, "old", "rsa");
-        let configured = operators(&[("anna", &anna), ("bert", &bert)]);
+        let known_operators = operators(&[("anna", &anna), ("bert", &bert)]);
         let signature_by = |name: &str| sign(&dir, name, STATEMENT_NAMESPACE, TEXT);
         for name in ["anna", "bert"] {
             assert_eq!(
-                verify_signer(STATEMENT_NAMESPACE, &configured, TEXT, &signature_by(name)).unwrap().name,
+                verify_signer(STATEMENT_NAMESPACE, &known_operators, TEXT, &signature_by(name)).unwrap().name,
                 name
             );
         }
         let other = TEXT.replacen("host: b", "host: c", 1);
-        let forged =
-            verify_signer(STATEMENT_NAMESPACE, &configured, &other, &signature_by("anna")).unwrap_err();
-        assert_eq!(forged, StatementError::Forged { operator: "anna".to_owned() });
+        let forgery_error =
+            verify_signer(STATEMENT_NAMESPACE, &known_operators, &other, &signature_by("anna")).unwrap_err();
+        assert_eq!(forgery_error, StatementError::Forged { operator: "anna".to_owned() });
         assert_eq!(
-            verify_signer(STATEMENT_NAMESPACE, &configured, TEXT, &signature_by("mallory")),
+            verify_signer(STATEMENT_NAMESPACE, &known_operators, TEXT, &signature_by("mallory")),
             Err(StatementError::UnknownSigner)
         );
         let invalid_signature = |what| Err(StatementError::InvalidSignature { what });
         assert_eq!(
-            verify_signer(STATEMENT_NAMESPACE, &configured, TEXT, &signature_by("old")),
+            verify_signer(STATEMENT_NAMESPACE, &known_operators, TEXT, &signature_by("old")),
             invalid_signature("the key is not an Ed25519 key. Make one with `ssh-keygen -t ed25519`")
         );
-        let for_git = sign(&dir, "anna", "git", TEXT);
+        let git_signature = sign(&dir, "anna", "git", TEXT);
         assert_eq!(
-            verify_signer(STATEMENT_NAMESPACE, &configured, TEXT, &for_git),
+            verify_signer(STATEMENT_NAMESPACE, &known_operators, TEXT, &git_signature),
             invalid_signature(
                 "the signature was made for another purpose. Check the option `-n` of `ssh-keygen -Y sign`"
             )
         );
         assert_eq!(
-            verify_signer(STATEMENT_NAMESPACE, &configured, TEXT, "anna"),
+            verify_signer(STATEMENT_NAMESPACE, &known_operators, TEXT, "anna"),
             invalid_signature("the signature has no SSH SIGNATURE block")
         );
         assert_eq!(
             verify_signer(
                 STATEMENT_NAMESPACE,
-                &configured,
+                &known_operators,
                 TEXT,
                 &format!("{SIGNATURE_HEADER}\nU1NIU0lHAA==\n{SIGNATURE_FOOTER}")
             ),
@@ -423,17 +426,17 @@ mod tests {
         // OpenSSH's own verifier must also accept what the journal keeps.
         let signature = dir.path().join("signature");
         std::fs::write(&signature, signature_by("bert")).unwrap();
-        let allowed = dir.path().join("allowed");
-        std::fs::write(&allowed, format!("bert {bert}\n")).unwrap();
-        let verified = Command::new("ssh-keygen")
+        let allowed_signers = dir.path().join("allowed");
+        std::fs::write(&allowed_signers, format!("bert {bert}\n")).unwrap();
+        let exit_status = Command::new("ssh-keygen")
             .args(["-q", "-Y", "verify", "-n", STATEMENT_NAMESPACE, "-I", "bert", "-f"])
-            .arg(&allowed)
+            .arg(&allowed_signers)
             .arg("-s")
             .arg(&signature)
             .stdin(std::fs::File::open(dir.path().join("message")).unwrap())
             .status()
             .unwrap();
-        assert!(verified.success());
+        assert!(exit_status.success());
     }
 
     /// SAFE-7: a forged signature has no effect.
@@ -442,7 +445,7 @@ mod tests {
     fn a_truncated_or_altered_signature_is_rejected() {
         let dir = TempDir::new();
         let anna = generate_key(&dir, "anna", "ed25519");
-        let configured = operators(&[("anna", &anna)]);
+        let known_operators = operators(&[("anna", &anna)]);
         let armoured = sign(&dir, "anna", STATEMENT_NAMESPACE, TEXT);
         let body: String = armoured
             .trim()
@@ -453,16 +456,16 @@ mod tests {
         let blob = STANDARD.decode(body).unwrap();
         let wrap =
             |blob: &[u8]| format!("{SIGNATURE_HEADER}\n{}\n{SIGNATURE_FOOTER}\n", STANDARD.encode(blob));
-        assert!(verify_signer(STATEMENT_NAMESPACE, &configured, TEXT, &wrap(&blob)).is_ok());
+        assert!(verify_signer(STATEMENT_NAMESPACE, &known_operators, TEXT, &wrap(&blob)).is_ok());
         for index in 0..blob.len() {
             assert!(
-                verify_signer(STATEMENT_NAMESPACE, &configured, TEXT, &wrap(&blob[..index])).is_err(),
+                verify_signer(STATEMENT_NAMESPACE, &known_operators, TEXT, &wrap(&blob[..index])).is_err(),
                 "cut at {index}"
             );
-            let mut changed = blob.clone();
-            changed[index] ^= 1;
+            let mut altered_blob = blob.clone();
+            altered_blob[index] ^= 1;
             assert!(
-                verify_signer(STATEMENT_NAMESPACE, &configured, TEXT, &wrap(&changed)).is_err(),
+                verify_signer(STATEMENT_NAMESPACE, &known_operators, TEXT, &wrap(&altered_blob)).is_err(),
                 "changed at {index}"
             );
         }

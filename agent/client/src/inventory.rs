@@ -1,6 +1,6 @@
 //! Describes the load of a host and the composition of the workloads, for display.
 //!
-//! The engine does not need this information, so it is not part of the status.
+//! No failover decision depends on this information, so it is not part of the agent's status.
 
 use std::collections::BTreeMap;
 

@@ -35,12 +35,14 @@ pub fn uses_systemd_units() -> bool {
 /// Returns the name of the systemd unit in which a job runs.
 #[must_use]
 pub fn unit_name(job: &str) -> String {
-    // A running virtual machine depends on a live restore, so this unit must not stop with the other jobs.
+    // In a live restore, a running virtual machine reads its disks through the job. The job therefore has its
+    // own unit, which does not stop with the other jobs.
     if let Some(backup) = job.strip_prefix(crate::live_restore::JOB_PREFIX) {
         return format!("palisade-live-restore@{backup}.service");
     }
     match job.strip_prefix(NoteHead::PLAN_PREFIX) {
-        // Plans have their own unit, because their programs may do anything that an operator may.
+        // Plans (automated runbooks) have their own unit, because the programs that they run need the same
+        // privileges as an operator.
         Some(plan) => format!("palisade-plan@{plan}.service"),
         None => format!("palisade-job@{job}.service"),
     }
@@ -75,10 +77,10 @@ pub fn job_pids(job: &str) -> io::Result<Vec<i32>> {
     })
 }
 
-fn find_other_processes(is_wanted: impl Fn(i32) -> Result<bool, ReadError>) -> io::Result<Vec<i32>> {
+fn find_other_processes(predicate: impl Fn(i32) -> Result<bool, ReadError>) -> io::Result<Vec<i32>> {
     let mut pids = Vec::new();
     for pid in host::process_ids()? {
-        if pid.cast_unsigned() != std::process::id() && is_wanted(pid)? {
+        if pid.cast_unsigned() != std::process::id() && predicate(pid)? {
             pids.push(pid);
         }
     }
@@ -102,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_living_processes_of_the_unit_on_this_host_count() {
+    fn only_live_processes_in_the_unit_and_outside_containers_match() {
         let slice = "/system.slice/system-palisade\\x2dplan.slice";
         for (cgroups, expected) in [
             (format!("0::{slice}/palisade-plan@move.service\n"), true),

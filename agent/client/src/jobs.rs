@@ -61,7 +61,7 @@ impl DualTimestamp {
         Self { unix_ms, boot_id, uptime_ms: duration_ms(uptime) }
     }
 
-    /// Returns the point in time that lies `duration` before this one.
+    /// Returns the point in time `duration` before this one.
     #[must_use]
     pub fn earlier_by(&self, duration: Duration) -> Self {
         let unix_ms = self.unix_ms.saturating_sub(duration_ms(duration));
@@ -76,16 +76,16 @@ impl DualTimestamp {
     /// reboot.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Option<Duration> {
-        let passed = if self.boot_id == earlier.boot_id {
+        let elapsed_ms = if self.boot_id == earlier.boot_id {
             self.uptime_ms.checked_sub(earlier.uptime_ms)
         } else {
             self.unix_ms.checked_sub(earlier.unix_ms)
         };
-        passed.map(Duration::from_millis)
+        elapsed_ms.map(Duration::from_millis)
     }
 }
 
-/// Whether and how often this host has to run a job. Only the scheduler writes this.
+/// The schedule of a job: whether and how often this host has to run it. Only the scheduler writes this.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobScheduling {
     /// How often the job should run, in ms.
@@ -429,7 +429,7 @@ pub fn interrupted_jobs() -> Vec<String> {
         .collect()
 }
 
-/// Returns the jobs of the plans that have run on this host since boot.
+/// Returns the job names of the plans (automated runbooks) that have run on this host since boot.
 ///
 /// # Errors
 /// Fails if /run/palisade cannot be read.
@@ -525,23 +525,23 @@ mod tests {
 
     #[test]
     fn elapsed_time_is_unaffected_by_clock_jumps() {
-        let moment = |unix_s: u64, boot: &str, up_s: u64| DualTimestamp {
+        let timestamp = |unix_s: u64, boot: &str, up_s: u64| DualTimestamp {
             unix_ms: unix_s * 1000,
             boot_id: boot.to_owned(),
             uptime_ms: up_s * 1000,
         };
-        let before = moment(1_800_000_000, "one", 50);
+        let before = timestamp(1_800_000_000, "one", 50);
         for ago in [10, 3600].map(Duration::from_secs) {
             assert_eq!(before.since(&before.earlier_by(ago)), Some(ago), "within this boot, and before it");
         }
-        for (now, passed, case) in [
-            (moment(1_800_000_010, "one", 60), Some(10), "as usual"),
-            (moment(1_900_000_000, "one", 60), Some(10), "the clock jumped forward"),
-            (moment(5, "one", 60), Some(10), "the clock jumped back"),
-            (moment(1_800_003_600, "two", 20), Some(3600), "a reboot"),
-            (moment(5, "two", 20), None, "a reboot with an empty battery"),
+        for (now, elapsed_s, case) in [
+            (timestamp(1_800_000_010, "one", 60), Some(10), "as usual"),
+            (timestamp(1_900_000_000, "one", 60), Some(10), "the clock jumped forward"),
+            (timestamp(5, "one", 60), Some(10), "the clock jumped back"),
+            (timestamp(1_800_003_600, "two", 20), Some(3600), "a reboot"),
+            (timestamp(5, "two", 20), None, "a reboot with an empty battery"),
         ] {
-            assert_eq!(now.since(&before), passed.map(Duration::from_secs), "{case}");
+            assert_eq!(now.since(&before), elapsed_s.map(Duration::from_secs), "{case}");
         }
     }
 
@@ -549,10 +549,10 @@ mod tests {
     fn a_lock_is_visible_while_its_file_is_open() {
         let path = std::env::temp_dir().join(format!("palisade-lock-{}", std::process::id()));
         let open = || OpenOptions::new().write(true).create(true).truncate(false).open(&path).unwrap();
-        let take = |file: &File| fcntl(file, FcntlArg::F_OFD_SETLK(&whole_file_write_lock())).is_ok();
+        let try_to_lock = |file: &File| fcntl(file, FcntlArg::F_OFD_SETLK(&whole_file_write_lock())).is_ok();
         let first = open();
-        assert!(!is_locked(&path) && take(&first) && is_locked(&path));
-        assert!(!take(&open()), "only one has it");
+        assert!(!is_locked(&path) && try_to_lock(&first) && is_locked(&path));
+        assert!(!try_to_lock(&open()), "only one has it");
         drop(first);
         assert!(!is_locked(&path));
         palisade_testing::remove_file(path).unwrap();

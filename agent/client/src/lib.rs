@@ -86,7 +86,8 @@ pub struct OrderBody {
     #[serde(default)]
     #[serde(rename = "length_ms")]
     pub duration_ms: u64,
-    /// The backup or the time that a plan restores, if the operator has chosen one.
+    /// The backup or point in time that a plan (an automated runbook) restores, if the operator has chosen
+    /// one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "at")]
     pub restore_point: Option<RestorePoint>,
@@ -112,7 +113,7 @@ impl OrderBody {
     }
 }
 
-/// The protection that an order would remove.
+/// The ways in which an order would weaken the cluster's protection against failures.
 #[derive(Serialize, Deserialize)]
 pub struct ProtectionLossesResponse {
     /// One sentence for each loss of protection.

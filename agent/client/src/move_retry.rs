@@ -33,7 +33,7 @@ mod tests {
     use crate::status::WorkloadStatus;
 
     #[test]
-    fn a_host_is_retried_only_if_failures_are_its_only_objection() {
+    fn a_host_is_retried_only_if_it_refuses_solely_for_past_failures() {
         use StartRefusal::{FailedTooOften, StorageNotHealthy};
         for (refusals, expected) in [
             (Some(vec![FailedTooOften]), vec!["b".to_owned()]),

@@ -1,9 +1,9 @@
 //! Notes are small, versioned documents that every member stores on its disk. `palisade-jobs` uses them to
 //! share state between hosts.
 //!
-//! The agents store and distribute notes, but only interpret their *head*. The modules [`crate::drills`],
-//! [`crate::plans`] and [`crate::notices`] define the content. This module also defines the agent's requests
-//! to `palisade-jobs`.
+//! The agents store and distribute notes, but only interpret their *head*, which holds metadata such as the
+//! name and the version. The modules [`crate::drills`], [`crate::plans`] and [`crate::notices`] define the
+//! content. This module also defines the agent's requests to `palisade-jobs`.
 
 use palisade_config::OrderKind;
 use palisade_core::record;
@@ -92,7 +92,7 @@ pub enum JobsRequest {
     /// [`OrderResponse`](crate::OrderResponse).
     Order(JobsOrder),
     /// An order with the backup or time that a plan should restore. This is a separate variant because
-    /// release 0.3 would ignore an extra field in an order, and restore the newest data.
+    /// release 0.3 would ignore an extra field in an order, and would restore the newest data.
     #[serde(rename = "order_at")]
     OrderWithRestorePoint(JobsOrder, RestorePoint),
     /// An operator's answer to a specific question of a plan. This is a separate variant because an earlier

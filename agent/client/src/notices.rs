@@ -45,7 +45,7 @@ pub struct Notices {
     /// The last period for which an operator has muted notifications, even if it has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mute: Option<MutePeriod>,
-    /// The services that have failed at some time, by the name of their channel.
+    /// The state of each external service that has ever failed, keyed by channel name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub services: BTreeMap<String, Service>,
 }
@@ -55,7 +55,7 @@ pub struct Notices {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Service {
-    /// The service has asked not to be contacted before this time.
+    /// The time until which the service has asked not to be contacted.
     pub busy_until_ms: u64,
     /// Whether the service has returned a server error, or all members have failed to reach it.
     pub is_down: bool,
@@ -184,7 +184,7 @@ pub struct NoticeDelivery {
     pub last_attempt_ms: u64,
     /// The result of the last attempt, including the server's response.
     pub answer: String,
-    /// Whether the last message has left an alert open.
+    /// Whether the receiving service still has an open alert after the last message.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "is_open")]
     pub has_open_alert: bool,
@@ -204,7 +204,7 @@ pub struct NoticeDelivery {
 }
 
 impl Notice {
-    /// Whether both are versions of one notice.
+    /// Whether `self` and `other` are revisions of the same notice.
     #[must_use]
     pub fn is_same_notice(&self, other: &Self) -> bool {
         self.number == other.number && self.host_without_quorum == other.host_without_quorum

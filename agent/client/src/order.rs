@@ -35,8 +35,8 @@ pub fn check_reason(reason: &str) -> Result<String, String> {
 
 /// Returns how many operators have to give an order.
 ///
-/// Choosing a restore point starts a plan's restore, so an order with one needs at least as many operators as
-/// `plan-run`.
+/// An order with a restore point makes a plan (an automated runbook) restore a backup. Such an order
+/// therefore needs at least as many operators as starting a plan with `plan-run`.
 pub fn operators_needed(
     settings: &SignedOrderSettings,
     kind: OrderKind,
@@ -165,8 +165,8 @@ impl UnresolvedOrder {
             + &question.unwrap_or_default()
     }
 
-    /// Resolves the names, and converts the order into a request to the engine. A confirmation that a host is
-    /// off is converted without its signed statement.
+    /// Resolves the names, and converts the order into a request to the engine. If the order confirms that a
+    /// host is off, the request does not include the operator's signed statement.
     ///
     /// # Errors
     /// Fails if a name is not configured, or if the order is one for `palisade-jobs`.

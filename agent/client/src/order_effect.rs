@@ -70,7 +70,8 @@ pub enum OrderEffect<'a> {
     PoweredOn(AcceptedFenceOrder<'a>),
     /// An unfenced host is a member again.
     Returned(AcceptedFenceOrder<'a>),
-    /// An operator has confirmed that a host is off. An earlier failed fence does not matter.
+    /// An operator has confirmed that a host is off. This succeeds even if an earlier fence of that host has
+    /// failed.
     ConfirmedOff {
         /// The host.
         host: &'a str,
@@ -181,7 +182,8 @@ impl<'a> OrderEffect<'a> {
     /// Reads the status of the host that knows best about this effect, through the agent at `socket`.
     ///
     /// # Errors
-    /// Fails if the local agent does not answer, or another host whose status is essential.
+    /// Fails if the local agent does not answer, or if the effect depends on another host's status and that
+    /// host does not answer.
     pub fn read_status(&self, socket: &Path) -> Result<Status, AgentError> {
         if let Self::SiteCanTakeOver { current_host, .. } = self {
             return routes::status().for_host(current_host).send(socket);
@@ -260,7 +262,8 @@ impl<'a> OrderEffect<'a> {
             .collect()
     }
 
-    /// Returns why a guest has stayed on its host. A failure is reported only once all migrations have ended.
+    /// Returns why a guest that the order should have migrated is still on its old host. A failure is
+    /// reported only once all migrations have ended.
     fn migration_failure(&self, status: &Status) -> Option<String> {
         let host = self.migration_source(status)?;
         if !self.migrations(status).is_empty() {
@@ -296,8 +299,8 @@ impl<'a> OrderEffect<'a> {
         failure_alarm.map(|alarm| alarm.message)
     }
 
-    /// Returns whether the hosts have done their part of the order. [`Self::overall_progress`] also waits for
-    /// the workloads' health checks.
+    /// Returns the progress of the order, without considering the workloads' health checks.
+    /// [`Self::overall_progress`] includes those.
     ///
     /// For a move, this remembers earlier statuses, in order to notice a workload that has stopped and then
     /// restarted on its old host.
@@ -343,7 +346,7 @@ impl<'a> OrderEffect<'a> {
             }
             Self::Fenced(order) => order.fence_progress(status),
             Self::PoweredOn(order) => order.power_on_progress(status),
-            Self::Returned(order) => order.return_progress(status),
+            Self::Returned(order) => order.rejoin_progress(status),
             Self::ConfirmedOff { host, incarnation } => {
                 power_off_progress(status, host, incarnation.as_ref())
             }
@@ -379,14 +382,14 @@ pub fn disarm_progress(status: &Status) -> EffectProgress {
     if status.disarmed_remaining_ms.is_none() {
         return EffectProgress::Pending("automatic fencing is armed".to_owned());
     }
-    let awaited = &status.disarm_unacknowledged_by;
-    if awaited.is_empty() {
+    let unacknowledged_by = &status.disarm_unacknowledged_by;
+    if unacknowledged_by.is_empty() {
         return EffectProgress::Done("automatic fencing is disarmed".to_owned());
     }
 
-    let hosts = join_with_and(awaited);
-    let (is, has) = if awaited.len() == 1 { ("is", "has") } else { ("are", "have") };
-    if awaited.iter().any(|host| status.view.contains(host)) {
+    let hosts = join_with_and(unacknowledged_by);
+    let (is, has) = if unacknowledged_by.len() == 1 { ("is", "has") } else { ("are", "have") };
+    if unacknowledged_by.iter().any(|host| status.view.contains(host)) {
         EffectProgress::Pending(format!("{hosts} {has} not acknowledged it. {DISARM_PENDING_WARNING}"))
     } else {
         EffectProgress::Done(format!(
@@ -445,8 +448,8 @@ fn move_progress(
     }
 }
 
-/// Returns whether the host `name` has been powered off. A new incarnation counts too, because the host can
-/// be switched off and come back between two polls.
+/// Returns `Done` once the host `name` has been powered off. A new incarnation also shows that, because the
+/// host can be switched off and come back between two polls.
 fn power_off_progress(status: &Status, name: &str, old_incarnation: Option<&String>) -> EffectProgress {
     match status.host_named(name) {
         Some(host) if host.is_out_of_cluster() => EffectProgress::Done(format!("{name} is confirmed off")),

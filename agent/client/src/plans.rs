@@ -234,7 +234,7 @@ pub struct PlanRun {
     pub is_undoing: bool,
     /// The state of each step.
     pub steps: Vec<StepRun>,
-    /// The host that each workload ran on last. A workload that was stopped when the run began is missing.
+    /// The last host of each workload. Workloads that were already stopped when the run began have no entry.
     #[serde(rename = "ran_on")]
     pub last_host_by_workload: BTreeMap<String, String>,
     /// The hosts that the plan is to shut down, each with its incarnation (an id that changes when the host
@@ -251,13 +251,13 @@ pub struct PlanRun {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "restores")]
     pub restore_point: Option<RestorePoint>,
-    /// Whether the next answer may choose `restore_point`. That is the case when the plan asks for the time,
-    /// and after the restore step has halted.
+    /// Whether the operator's next answer may set `restore_point`. That is the case when the plan asks for
+    /// the time, and after the restore step has halted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "takes_time")]
     pub accepts_restore_point: bool,
-    /// The number of answers so far, including any that an unreachable host may have received. Earlier
-    /// releases drop this field when they update the run.
+    /// The number of operator answers so far. This includes any answer that a host may have received before
+    /// it became unreachable. Earlier releases drop this field when they update the run.
     #[serde(default, skip_serializing_if = "is_zero")]
     #[serde(rename = "answers")]
     pub answer_count: u32,
@@ -266,12 +266,12 @@ pub struct PlanRun {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "ends_on")]
     pub step_may_run_on: Option<String>,
-    /// How long the workloads may take to stop, if the run was started because a UPS is almost empty. A host
-    /// in `shutdown_incarnations` then stays on if its own UPS still has power.
+    /// How long the workloads may take to stop, if the run was started because the battery of a UPS is low. A
+    /// host in `shutdown_incarnations` then stays on if its own UPS still has power.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "within_ms")]
     pub ups_stop_timeout_ms: Option<u64>,
-    /// Whether that UPS has mains power again.
+    /// Whether the UPS whose low battery started the run has mains power again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "has_mains")]
     pub ups_has_mains: bool,

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 pub const PUSH_PATH: &str = "/v1/push";
 /// The maximum amount of input in one request.
 pub const INPUT_CHUNK_BYTES_MAX: usize = 48 << 10;
-/// The maximum size of a request, which must fit one chunk in base64, or the paths of all files. Everything
-/// held in memory must be bounded (SAFE-12).
+/// The maximum size of a request, which must be large enough for one chunk in base64, or for the paths of all
+/// pushed files. Everything held in memory must be bounded (SAFE-12).
 pub const REQUEST_BYTES_MAX: usize = 96 << 10;
 
 /// One request about one step.

@@ -105,7 +105,7 @@ fn last_restore_test(status: &Status) -> Option<LastRestore> {
 }
 
 impl Part {
-    /// Creates a part of which `achieved` out of `total` items are in order.
+    /// Creates a part of which `achieved` out of `total` items meet the requirement.
     fn from_fraction(
         name: &'static str,
         weight: u32,
@@ -150,7 +150,8 @@ fn fence_paths_part(status: &Status) -> Option<Part> {
     let is_working = |path: &FencePathStatus| path.verified_ago_ms.is_some() && path.error.is_none();
     let total = status.fence_paths_to_others().count();
     if total == 0 {
-        // The only host of a site may be unable to reach any other host's fence device.
+        // Leave this part out if having no such device is expected. A host that is alone at its site may be
+        // unable to reach any other host's fence device, and hardware watchdogs can replace fence devices.
         let is_alone_at_site = !status.sites.is_empty() && !status.fence_paths.is_empty();
         let has_watchdogs = status.hosts.iter().all(|host| host.watchdog_bound_ms.is_some());
         if is_alone_at_site || has_watchdogs {
@@ -286,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_witness_or_fence_device_costs_points_only_if_it_is_needed() {
+    fn a_missing_witness_or_fence_device_lowers_the_score_only_if_needed() {
         let mut status = healthy_status();
         status.witness.configured = false;
         assert_eq!(Readiness::from_status(&status).score, 100, "three hosts need no witness");

@@ -23,11 +23,11 @@ pub fn describe_in_sync(replica: &ReplicaStatus) -> String {
 #[must_use]
 pub fn describe_lag(replica: &ReplicaStatus) -> Option<String> {
     const MIB: u64 = 1 << 20;
-    /// Shorter replay delays are normal under load, and are not shown.
-    const SHOWN_DELAY_MS: u64 = 2000;
+    /// The shortest replay delay that is shown. Shorter delays are normal under load.
+    const MIN_SHOWN_DELAY_MS: u64 = 2000;
     let delay_ms = replica.server.as_ref().and_then(|server| server.replay_delay_ms);
     let delay = delay_ms
-        .filter(|ms| *ms >= SHOWN_DELAY_MS)
+        .filter(|ms| *ms >= MIN_SHOWN_DELAY_MS)
         .map(|ms| format!(", {}", format_duration(ms)))
         .unwrap_or_default();
     replica.unapplied_bytes().map(|bytes| match bytes {
@@ -36,7 +36,8 @@ pub fn describe_lag(replica: &ReplicaStatus) -> Option<String> {
     })
 }
 
-/// Returns one sentence for each other thing that an operator should know about this replica of `workload`.
+/// Returns remarks for the operator about this replica of `workload`, such as a pending restart or a
+/// configuration error.
 #[must_use]
 pub fn remarks(workload: &str, replica: &ReplicaStatus) -> Vec<String> {
     let host = &replica.host;

@@ -47,19 +47,20 @@ pub struct ReplicaSettings {
     /// The password with which the replicas log in to each other. All hosts derive the same one from the
     /// cluster's key.
     pub password: String,
-    /// Whether a standby reports how old its data are, because a setting such as `max_loss` or `target.loss`
+    /// Whether a standby reports how old its data is, because a setting such as `max_loss` or `target.loss`
     /// depends on it.
     #[serde(default)]
     #[serde(rename = "reports_age")]
     pub reports_data_age: bool,
-    /// The backup to whose repository PostgreSQL archives its write-ahead log.
+    /// The name of the backup whose repository receives PostgreSQL's write-ahead log (WAL).
     #[serde(default)]
     #[serde(rename = "archive")]
     pub wal_archive_backup: Option<String>,
-    /// This host's setting `machine`. The repository accepts the log only from a machine that it knows.
+    /// This host's `machine` setting, which identifies its hardware. The backup repository accepts WAL only
+    /// from machines that it knows.
     #[serde(default)]
     pub machine: Option<String>,
-    /// Whether writes wait whenever no other host can store them.
+    /// Whether the primary blocks writes while no standby is available to store them.
     #[serde(default)]
     #[serde(rename = "is_strict")]
     pub is_synchronous_strict: bool,
@@ -135,8 +136,8 @@ pub struct ReplicaHost {
 pub enum ReplicaKeeperMessage {
     /// The state of the replica, for the agent's engine.
     Report(ReplicaReport),
-    /// The keeper has begun to execute the command with this number, which shows that the keeper does not
-    /// hang.
+    /// The keeper has begun to execute the command with this number. This tells the agent that the keeper is
+    /// responsive.
     #[serde(rename = "Begun")]
     CommandStarted(u64),
     /// The result of the command with this number.
@@ -166,12 +167,13 @@ pub struct ReplicaDetails {
     pub activity: String,
     /// A problem that needs an operator, and how to fix it.
     pub problem: Option<String>,
-    /// On the primary: how many bytes each standby is behind. A standby without a connection is missing.
+    /// On the primary: how many bytes each standby is behind. A disconnected standby has no entry.
     #[serde(rename = "behind")]
     pub bytes_behind_by_host: BTreeMap<HostId, u64>,
     /// On a standby: the time up to which it has all writes, in milliseconds since the Unix epoch.
     pub newest_write_ms: Option<u64>,
-    /// Folders with data that only this host had, and that is no longer in any replica.
+    /// The folders in which the keeper has preserved data that only this host had. That data is no longer in
+    /// any replica.
     #[serde(rename = "kept_aside")]
     pub set_aside_folders: Vec<String>,
     /// On a standby: how many bytes it has received, and not applied yet.

@@ -11,8 +11,9 @@ use crate::{Status, time};
 /// The job name under which `palisade restore` runs. All restores share it, because two at once would rename
 /// each other's files.
 pub const RESTORE_JOB: &str = "restore";
-/// The prefix of the note that marks a restored workload. The workload's name follows it. While the note is
-/// in the state `Held`, only the host that wrote the note has the restored files.
+/// The name prefix of the note (a document that all hosts share) that marks a restored workload. The
+/// workload's name follows it. While the note is in the state `Held`, only the host that wrote the note has
+/// the restored files.
 pub const RESTORED_NOTE_PREFIX: &str = "restored-";
 
 /// What a restore is going to do. The command and the web UI show this before they ask for confirmation.

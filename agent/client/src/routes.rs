@@ -57,8 +57,8 @@ pub fn status() -> AgentRequest<Status> {
     AgentRequest::new(STATUS_PATH.to_owned(), None, read_status)
 }
 
-/// Requests the status together with the cluster's verdict, for which the agent first queries every member.
-/// Agents before 0.5.0 do not have this route.
+/// Requests the status together with the verdict, an overall assessment of the cluster. The agent queries
+/// every member first. Agents before 0.5.0 do not have this route.
 ///
 /// The string in the result is the agent's raw JSON, which also has any fields of a later release.
 pub fn verdict() -> AgentRequest<(StatusWithVerdict, String)> {
@@ -85,7 +85,7 @@ fn read_status_with_verdict(
     Ok((StatusWithVerdict { verdict, status }, String::from_utf8_lossy(&response.body).into_owned()))
 }
 
-/// Gives an order.
+/// Submits an order (an operator's command).
 pub fn order(kind: OrderKind, body: &OrderBody) -> AgentRequest<OrderResponse> {
     AgentRequest::post(kind.path.to_owned(), body)
 }
@@ -96,7 +96,8 @@ pub fn order(kind: OrderKind, body: &OrderBody) -> AgentRequest<OrderResponse> {
 pub struct ConfirmOptions {
     /// Whether to accept the confirmation even if one of the host's power devices reports `on`.
     pub even_if_powered_on: bool,
-    /// The hosts that the operator confirms next. If one of them has power, this confirmation is refused too.
+    /// The other hosts that the operator is about to confirm as off. If one of them has power, the agent
+    /// refuses this confirmation too.
     pub hosts_confirmed_next: Vec<String>,
 }
 
@@ -131,8 +132,8 @@ pub fn forecast(hosts: HostsToLose<'_>, departure: DepartureKind) -> AgentReques
         HostsToLose::Host(name) => ("host", name),
         HostsToLose::Site(name) => ("site", name),
     };
-    // An agent of version 0.3 rejects `how`. That is intended, because its forecast would ignore the state of
-    // the other hosts.
+    // An agent of version 0.3 rejects a request with the parameter `how`. That is intended, because the
+    // forecast of such an agent would ignore the state of the other hosts.
     AgentRequest::get(format!("{FORECAST_PATH}?{key}={name}&how={}", departure.name()))
 }
 
@@ -229,7 +230,7 @@ pub fn plans() -> AgentRequest<Vec<PrintablePlan>> {
     AgentRequest::get(PLANS_PATH.to_owned())
 }
 
-/// Requests the heads of all notes on a host.
+/// Requests the metadata of all notes on a host. Notes are small documents that the hosts share.
 pub fn note_heads() -> AgentRequest<Vec<NoteHead>> {
     AgentRequest::get(NOTES_PATH.to_owned())
 }

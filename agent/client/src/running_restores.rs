@@ -2,8 +2,8 @@
 //! can show them on every host.
 //!
 //! Each host's job scheduler lists that host's restores in a note (see [`crate::notes`]). A status contains
-//! only the heads of notes, so the list is stored as JSON in the head's `summary`. These notes are only for
-//! display, and no decision depends on them.
+//! only the *head* (metadata) of each note, so the list is stored as JSON in the head's `summary`. These
+//! notes are only for display, and no decision depends on them.
 
 use std::io;
 
@@ -53,9 +53,9 @@ pub enum LiveRestoreTrouble {
         /// The failure of that run.
         reason: String,
     },
-    /// The job does not run.
+    /// The job is not running.
     NotRunning,
-    /// The job runs, but copies nothing.
+    /// The job is running, but is not copying anything.
     Stalled {
         /// The time since the last progress.
         minutes: u64,
@@ -118,7 +118,7 @@ pub fn in_cluster(status: &Status) -> Vec<RunningRestore> {
         for restore in from_note_head(head) {
             if restore.host == status.host || status.view.contains(&restore.host) {
                 restores.push(restore);
-            } else if waits_for_its_host(&restore, status) {
+            } else if resumes_when_host_returns(&restore, status) {
                 restores.push(RunningRestore { trouble: Some(LiveRestoreTrouble::HostMissing), ..restore });
             }
         }
@@ -130,7 +130,7 @@ pub fn in_cluster(status: &Status) -> Vec<RunningRestore> {
 ///
 /// Only a live restore does, and only if no operator has meanwhile removed the host or restored the virtual
 /// machine elsewhere.
-fn waits_for_its_host(restore: &RunningRestore, status: &Status) -> bool {
+fn resumes_when_host_returns(restore: &RunningRestore, status: &Status) -> bool {
     let workload = restore.workload.as_ref().and_then(|name| status.workload_named(name));
     let runs_elsewhere = |host: &str| host != restore.host;
     restore.is_live

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_change_is_reported_only_for_a_watched_and_untouched_file() {
+    fn wait_returns_false_only_if_the_watched_file_is_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("news");
         let mut watcher = StatusWatcher::new(&file);

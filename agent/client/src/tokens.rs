@@ -3,7 +3,7 @@
 //!
 //! The web server checks a token before it shows anything, and the agent checks the token again before it
 //! executes an order (an operator's command). A compromised web server therefore cannot give orders on its
-//! own, which SAFE-7 requires: only authorised messages may have an effect.
+//! own (SAFE-7: only authorised messages may have an effect).
 
 use std::fmt;
 use std::io;
@@ -96,7 +96,7 @@ pub struct Token {
     pub name: String,
     /// What the token allows.
     pub role: TokenRole,
-    /// See [`hash_secret`].
+    /// The hash of the token's secret, as computed by [`hash_secret`].
     pub sha256: String,
     /// When the token expires, in seconds since the Unix epoch.
     #[serde(rename = "expires_s")]

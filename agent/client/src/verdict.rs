@@ -53,7 +53,7 @@ impl ClusterCondition {
 pub struct Problem {
     /// The severity. This is `Well` only for planned work that removes no protection.
     pub condition: ClusterCondition,
-    /// Whether an operator has caused this on purpose.
+    /// Whether an operator has caused the problem on purpose.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub planned: bool,
     /// What is wrong, such as `db is down`.
@@ -150,7 +150,7 @@ impl Problem {
     }
 
     /// Whether the problem is about the reporting host itself.
-    fn is_local(&self) -> bool {
+    fn is_about_reporter(&self) -> bool {
         matches!(&self.topic, ProblemTopic::FailingProbe(_))
             || matches!(&self.topic, ProblemTopic::Alarm(_, subject) if subject.host.as_ref() == self.reported_by.first())
     }
@@ -159,8 +159,8 @@ impl Problem {
     fn rank(&self) -> impl Ord + use<> {
         let is_coverage_gap = |problem: &Self| matches!(problem.topic, ProblemTopic::CoverageGap(..));
         let is_outage = self.condition == ClusterCondition::Down && self.code.is_none();
-        // The criteria are in order of importance. Outages meet none of them, and so keep their original
-        // order.
+        // `urgency` breaks ties between problems with the same condition, most important criterion first. All
+        // outages get the same value, so that a stable sort keeps their order.
         let urgency = if is_outage {
             [false; 5]
         } else {
@@ -175,12 +175,12 @@ impl Problem {
         (self.planned, std::cmp::Reverse((self.condition, urgency)))
     }
 
-    /// Adds the reporting hosts to the description, unless it is clear that the problem comes from
-    /// `local_host`.
+    /// Adds the reporting hosts to the description if `local_host` is not among them, or if several hosts
+    /// report the same unplanned problem about themselves.
     fn label_with_reporters(&mut self, local_host: &str) {
         if !self.reported_by.iter().any(|reporter| reporter == local_host) {
             self.description = format!("{}: {}", self.reported_by.join(", "), self.description);
-        } else if self.reported_by.len() > 1 && self.is_local() && !self.planned {
+        } else if self.reported_by.len() > 1 && self.is_about_reporter() && !self.planned {
             self.description += &format!(" (on {})", crate::join_with_and(&self.reported_by));
         }
     }

@@ -24,11 +24,11 @@ pub fn describe_version(version: Option<&str>) -> String {
 /// `hosts` has the status of each host that has answered.
 #[must_use]
 pub fn mismatch_notes(installed: &str, hosts: &[&Status]) -> Vec<String> {
-    let mut by_version: BTreeMap<Option<&str>, BTreeSet<&str>> = BTreeMap::new();
+    let mut hosts_by_version: BTreeMap<Option<&str>, BTreeSet<&str>> = BTreeMap::new();
     for status in hosts.iter().filter(|status| status.version.as_deref() != Some(installed)) {
-        by_version.entry(status.version.as_deref()).or_default().insert(&status.host);
+        hosts_by_version.entry(status.version.as_deref()).or_default().insert(&status.host);
     }
-    let agents = by_version.into_iter().map(|(version, hosts)| {
+    let agents = hosts_by_version.into_iter().map(|(version, hosts)| {
         let hosts = Vec::from_iter(hosts);
         let (agents, run) = if hosts.len() == 1 { ("agent", "runs") } else { ("agents", "run") };
         format!(
@@ -64,7 +64,7 @@ pub struct OutdatedKeeper<'a> {
 /// Returns the outdated keepers of the host that reported `status`.
 #[must_use]
 pub fn outdated_keepers(status: &Status) -> Vec<OutdatedKeeper<'_>> {
-    let mut by_process: BTreeMap<i32, OutdatedKeeper<'_>> = BTreeMap::new();
+    let mut keepers_by_pid: BTreeMap<i32, OutdatedKeeper<'_>> = BTreeMap::new();
     for workload in &status.workloads {
         let Some(replica) =
             workload.replication.as_ref().and_then(|replication| replication.replica_on(&status.host))
@@ -74,7 +74,7 @@ pub fn outdated_keepers(status: &Status) -> Vec<OutdatedKeeper<'_>> {
         let Some(keeper) = replica.keeper.as_ref().filter(|keeper| keeper.version != status.version) else {
             continue;
         };
-        let outdated = by_process.entry(keeper.pid).or_insert_with(|| OutdatedKeeper {
+        let outdated = keepers_by_pid.entry(keeper.pid).or_insert_with(|| OutdatedKeeper {
             keeper,
             workloads: Vec::new(),
             restart_obstacle: None,
@@ -84,7 +84,7 @@ pub fn outdated_keepers(status: &Status) -> Vec<OutdatedKeeper<'_>> {
             outdated.restart_obstacle = restart_obstacle(status, workload, &replica.state);
         }
     }
-    by_process.into_values().collect()
+    keepers_by_pid.into_values().collect()
 }
 
 fn restart_obstacle(status: &Status, workload: &WorkloadStatus, role: &ReplicaRole) -> Option<String> {
@@ -153,11 +153,11 @@ mod tests {
     }
 
     #[test]
-    fn a_keeper_is_not_restarted_while_any_of_its_workloads_needs_it() {
+    fn one_busy_workload_blocks_the_restart_of_a_shared_keeper() {
         fn set_role(status: &mut Status, role: ReplicaRole) {
             status.workloads[1].replication.as_mut().unwrap().replicas[0].state = role;
         }
-        let moves = Some("wiki is starting, stopping or moving");
+        let moving_obstacle = Some("wiki is starting, stopping or moving");
         let cases: [(fn(&mut Status), _); 8] = [
             (|_| (), None),
             (|status| set_role(status, ReplicaRole::Primary), None),
@@ -170,14 +170,14 @@ mod tests {
                 Some("the state of the replica of wiki is unknown"),
             ),
             (|status| status.quorate = false, Some("this host has no quorum")),
-            (|status| status.workloads[1].transitioning_hosts.push("b".into()), moves),
-            (|status| status.workloads[1].awaits_fencing_of.push("b".into()), moves),
+            (|status| status.workloads[1].transitioning_hosts.push("b".into()), moving_obstacle),
+            (|status| status.workloads[1].awaits_fencing_of.push("b".into()), moving_obstacle),
             (
                 |status| {
                     let migration = Some(MigrationStatus::default());
                     status.workloads[1].guest = Some(GuestStatus { migration, ..Default::default() });
                 },
-                moves,
+                moving_obstacle,
             ),
         ];
         for (change, expected) in cases {

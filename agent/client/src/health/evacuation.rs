@@ -14,7 +14,7 @@ use crate::notes::is_plan_or_drill_running;
 use crate::status::{HostState, Status, WorkloadStatus};
 use crate::{join_with_and, routes};
 
-/// The reports about each member's parts (power supplies, drives and so on), by host name.
+/// The health of each member's parts (power supplies, drives and so on), by host name.
 pub type Parts = BTreeMap<String, Vec<PartReport>>;
 
 /// The planned move of one workload off the failing host.
@@ -61,7 +61,7 @@ pub fn plan_moves(cluster: &Cluster, status: &Status, parts: &Parts) -> Vec<Evac
 
     let mut local_workloads: Vec<&Workload> =
         cluster.workloads.iter().filter(|workload| runs_on(status, workload, &status.host)).collect();
-    // A move has to wait for a running backup of its workload, so such workloads go last.
+    // A move has to wait for a running backup of its workload, so workloads with a running job go last.
     local_workloads
         .sort_by_key(|workload| (has_running_job(status, workload), Reverse(workload.priority), workload.id));
 
@@ -69,11 +69,11 @@ pub fn plan_moves(cluster: &Cluster, status: &Status, parts: &Parts) -> Vec<Evac
     let obstacle = evacuation.obstacle();
     let mut moves = Vec::new();
     for workload in &local_workloads {
-        let companions: Vec<&Workload> =
-            local_workloads.iter().copied().filter(|other| move_together(workload, other)).collect();
+        let affinity_group: Vec<&Workload> =
+            local_workloads.iter().copied().filter(|other| must_move_together(workload, other)).collect();
         let targets = match obstacle {
             Some(obstacle) => Err(obstacle.to_owned()),
-            None => evacuation.targets(&companions),
+            None => evacuation.targets(&affinity_group),
         };
         moves.push(EvacuationMove { workload: workload.name.clone(), targets });
     }
@@ -84,7 +84,7 @@ fn has_running_job(status: &Status, workload: &Workload) -> bool {
     status.jobs.iter().any(|job| job.workload.as_ref() == Some(&workload.name) && job.progress.is_some())
 }
 
-fn move_together(workload: &Workload, other: &Workload) -> bool {
+fn must_move_together(workload: &Workload, other: &Workload) -> bool {
     other.id == workload.id || (other.affinity.is_some() && other.affinity == workload.affinity)
 }
 
@@ -124,8 +124,8 @@ impl Evacuation<'_> {
 
     /// Whether at least two hosts, and at least half of all members, have a critical fault in `group`.
     ///
-    /// Such a fault has a common cause, such as a hot room, which moving workloads would not fix. SAFE-8
-    /// limits the reaction to failing probes in the same way.
+    /// Such a fault has a common cause, such as a hot room, which moving workloads would not fix. The agent
+    /// applies the same limit when a health probe fails on many hosts (SAFE-8).
     fn is_fault_widespread(&self, group: PartGroup) -> bool {
         let is_critical = |report: &PartReport| report.reading.group == group && report.blocks_placement();
         let affected_hosts = self.parts.values().filter(|reports| reports.iter().any(is_critical)).count();
@@ -152,7 +152,7 @@ impl Evacuation<'_> {
         let mut rejections = Vec::new();
         for host in allowed_hosts.filter(|host| host.name != self.status.host) {
             let name = &host.name;
-            if let Some(link) = self.missing_link(name) {
+            if let Some(link) = self.broken_link_on(name) {
                 rejections.push(format!("{name} has no link on {}", link.reading.name));
             } else if let Some(reason) = self.rejection_reason(host, workloads) {
                 rejections.push(format!("{name} {reason}"));
@@ -177,7 +177,7 @@ impl Evacuation<'_> {
 
     /// Returns a network link that is down on `host`. A link that is also down on the local host does not
     /// count, because the move would make nothing worse.
-    fn missing_link(&self, host: &str) -> Option<&PartReport> {
+    fn broken_link_on(&self, host: &str) -> Option<&PartReport> {
         let local_reports = self.reports_of(&self.status.host);
         let is_down_locally = |link: &PartReport| {
             local_reports
@@ -321,7 +321,7 @@ mod tests {
         plan_moves(&cluster, &status, &parts).into_iter().map(describe).collect::<Vec<_>>().join("; ")
     }
 
-    const UNIT: &str = "systemd = \"web.service\"";
+    const SYSTEMD_WORKLOAD: &str = "systemd = \"web.service\"";
     const WIDESPREAD_FAULT: &str = "half of the hosts or more have the same fault";
 
     #[test]
@@ -343,7 +343,7 @@ mod tests {
             ("tro", WIDESPREAD_FAULT),
             ("tw-", "b is not healthier and c does not report its health"),
         ] {
-            assert_eq!(describe_moves(hosts, UNIT, |_| {}), expected, "{hosts}");
+            assert_eq!(describe_moves(hosts, SYSTEMD_WORKLOAD, |_| {}), expected, "{hosts}");
         }
     }
 
@@ -352,14 +352,14 @@ mod tests {
         let guest = |migrates: bool, extra_settings: &str| {
             format!("libvirt = {{ domain = \"vm\", migrate = {migrates} }}\n{extra_settings}")
         };
-        let stays = "w1 cannot migrate live, and is not restarted for this";
+        let cannot_migrate = "w1 cannot migrate live, and is not restarted for this";
         for (workloads, expected) in [
             (guest(true, ""), "b".to_owned()),
             (guest(true, "memory = \"9GiB\""), "b has too little memory".to_owned()),
-            (format!("{};{UNIT}", guest(false, "")), format!("{stays}; b")),
+            (format!("{};{SYSTEMD_WORKLOAD}", guest(false, "")), format!("{cannot_migrate}; b")),
             (
-                format!("{};{UNIT}\naffinity = \"x\"", guest(false, "affinity = \"x\"")),
-                format!("{stays}; {stays}"),
+                format!("{};{SYSTEMD_WORKLOAD}\naffinity = \"x\"", guest(false, "affinity = \"x\"")),
+                format!("{cannot_migrate}; {cannot_migrate}"),
             ),
         ] {
             assert_eq!(describe_moves("mo", &workloads, |_| {}), expected);
@@ -377,7 +377,7 @@ mod tests {
             (|status| status.workloads[0].takeover_candidates = None, "b cannot run it now"),
         ];
         for (change, expected) in cases {
-            assert_eq!(describe_moves("mo", UNIT, change), expected);
+            assert_eq!(describe_moves("mo", SYSTEMD_WORKLOAD, change), expected);
         }
     }
 }

@@ -39,6 +39,7 @@ const RETURN_DELAY: Duration = Duration::secs(24 * 3600);
 pub struct FindingTracker {
     checks: BTreeMap<String, TrackedCheck>,
     accepted: AcceptedFindings,
+    /// The opaque state that the BMC check needs for its next run.
     bmc_memory: String,
     has_read_event_log: bool,
 }
@@ -46,7 +47,7 @@ pub struct FindingTracker {
 /// The findings that operators have accepted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcceptedFindings {
-    /// The accepted state and finding key of each part, by [`acceptance_key`].
+    /// The accepted state and [`PartReading::finding_key`] of each part, keyed by [`acceptance_key`].
     findings: BTreeMap<String, (PartHealth, String)>,
 }
 
@@ -72,7 +73,7 @@ struct TrackedCheck {
     interval: Duration,
     /// `None` means that the check is due immediately.
     due_at: Option<Time>,
-    /// `false` if the check has not run since the agent started, so that its parts come from stored state.
+    /// Whether the check has run since the agent started. If not, `parts` was restored from disk.
     has_run: bool,
     parts: Vec<TrackedPart>,
 }
@@ -142,8 +143,9 @@ impl FindingTracker {
             parts.push(part);
         }
 
-        // The remaining parts are missing from this result. If the check has failed, their links may still
-        // exist, so the link counts must not be forgotten.
+        // The parts left in `previous_parts` are missing from this result. If the result is incomplete, they
+        // may still exist. A part with links, such as a network bond, is then kept, so that a later drop in
+        // its number of links is noticed.
         let must_keep =
             |part: &TrackedPart| part.needs_tracking() || (!is_complete && part.max_link_count > 0);
         let mut absent_parts: Vec<TrackedPart> = previous_parts.into_iter().filter(must_keep).collect();
@@ -215,14 +217,14 @@ impl FindingTracker {
             self.all_reports(now).filter(|report| report.reading.state.is_finding()).collect();
         let mut selected = select_findings(&findings, id)?;
 
-        // A summary sensor, such as the one for power redundancy, is accepted together with all of its
-        // causes.
+        // Some sensors summarise several parts, such as the one for power redundancy. Accept such a sensor's
+        // finding too if all the faults that cause it are being accepted.
         let is_consequence = |summary: &&PartReport| {
             summary.check == BMC_CHECK
                 && summary.reading.is_alarm_redundant
                 && findings
                     .iter()
-                    .filter(|cause| explains(cause, summary))
+                    .filter(|cause| explains_summary(cause, summary))
                     .all(|cause| selected.contains(&cause))
         };
         let consequences: Vec<&PartReport> = findings.iter().filter(is_consequence).collect();
@@ -293,10 +295,10 @@ fn acceptance_key(check_name: &str, id: &str) -> String {
 
 /// Appends a suffix such as `#2` to the reading's id if one of `parts` already has that id.
 fn make_id_unique(reading: &mut PartReading, parts: &[TrackedPart]) {
-    let duplicates =
+    let duplicate_count =
         parts.iter().filter(|part| part.last_reading.id.split('#').next() == Some(&reading.id)).count();
-    if duplicates > 0 {
-        reading.id = format!("{}#{}", reading.id, duplicates + 1);
+    if duplicate_count > 0 {
+        reading.id = format!("{}#{}", reading.id, duplicate_count + 1);
     }
 }
 
@@ -327,7 +329,7 @@ fn select_findings<'a>(findings: &'a [PartReport], id: &str) -> Result<Vec<&'a P
 }
 
 /// Whether the alarm about `cause` explains the finding of `summary`, a sensor that covers several parts.
-fn explains(cause: &PartReport, summary: &PartReport) -> bool {
+fn explains_summary(cause: &PartReport, summary: &PartReport) -> bool {
     cause.check == summary.check
         && cause.reading.group == summary.reading.group
         && cause.reading.state.severity() >= PartHealth::Fault.severity()

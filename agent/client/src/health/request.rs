@@ -24,7 +24,7 @@ pub struct HostCheckRequest {
     /// The interval of most checks.
     #[serde(rename = "every_ms")]
     pub interval_ms: u64,
-    /// The interval of the checks at the capacity level.
+    /// The interval of the checks whose probe level is `capacity`.
     #[serde(rename = "capacity_every_ms")]
     pub capacity_interval_ms: u64,
     /// The path of the configuration and this host's name in it, if the checks may read the BMC through the
@@ -55,10 +55,10 @@ pub struct HostCheckRequest {
 /// Fill levels in thousandths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpaceLimits {
-    /// A higher fill level is a warning.
+    /// The fill level above which a warning is reported.
     #[serde(rename = "warning")]
     pub warning_permille: u32,
-    /// A higher fill level is a fault.
+    /// The fill level above which a fault is reported.
     #[serde(rename = "fault")]
     pub fault_permille: u32,
 }
@@ -69,16 +69,18 @@ impl HostCheckRequest {
     pub fn for_host(cluster: &Cluster, host_id: HostId, config_path: &Path) -> Self {
         let settings = cluster.host_checks;
         let probes = cluster.probes.iter().filter(|probe| probe.runs_on(host_id));
-        let capacities: Vec<&probe::Capacity> = probes
+        let capacity_probes: Vec<&probe::Capacity> = probes
             .filter_map(
                 |probe| if let ProbeKind::Capacity(limits) = &probe.kind { Some(limits) } else { None },
             )
             .collect();
-        // Only the probe of the root file system sets the general limits. The limits of any other probe may
-        // be meant for its own disks alone.
+        // Take the limits for all file systems from the probe that watches the root file system. Any other
+        // probe may have limits that suit only the disks that it watches.
         let default_limits = probe::Capacity::default();
-        let root_limits =
-            capacities.iter().copied().find(|limits| limits.disks.iter().any(|disk| disk == Path::new("/")));
+        let root_limits = capacity_probes
+            .iter()
+            .copied()
+            .find(|limits| limits.disks.iter().any(|disk| disk == Path::new("/")));
         let limits = root_limits.unwrap_or(&default_limits);
         let remote_bmc = if settings.uses_remote_bmc {
             cluster.host(host_id).map(|host| (config_path.to_owned(), host.name.clone()))
@@ -94,7 +96,7 @@ impl HostCheckRequest {
                 warning_permille: limits.disk_degraded_permille,
                 fault_permille: limits.disk_failed_permille,
             },
-            probed_paths: capacities.iter().flat_map(|limits| limits.disks.clone()).collect(),
+            probed_paths: capacity_probes.iter().flat_map(|limits| limits.disks.clone()).collect(),
             writable_folders: cluster.storages.iter().map(|storage| storage.path.clone()).collect(),
             needs_jobs_service: settings.drains_failing_host,
             ..Self::default()

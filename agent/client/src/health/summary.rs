@@ -84,7 +84,8 @@ fn part_note(report: &PartReport, group_label: &str) -> String {
     }
 }
 
-/// Extracts what a host's status says about its parts: which are not checked, and which have lost redundancy.
+/// Builds the section of a host's status that lists the parts that are not checked, and those that have lost
+/// redundancy.
 #[must_use]
 pub fn parts_status(reports: &[PartReport]) -> HostPartsStatus {
     let mut status = HostPartsStatus::default();
@@ -125,17 +126,17 @@ pub fn parts_status(reports: &[PartReport]) -> HostPartsStatus {
 pub fn unchecked_notes<'a>(statuses: impl IntoIterator<Item = &'a Status>) -> Vec<String> {
     let mut statuses: Vec<&Status> = statuses.into_iter().collect();
     statuses.sort_by_key(|status| &status.host);
-    let mut hosts_by_parts: Vec<(&UncheckedParts, Vec<&str>)> = Vec::new();
+    let mut hosts_per_note: Vec<(&UncheckedParts, Vec<&str>)> = Vec::new();
     for status in statuses {
         for parts in &status.host_parts.not_checked {
-            match hosts_by_parts.iter_mut().find(|(known, _)| *known == parts) {
+            match hosts_per_note.iter_mut().find(|(known, _)| *known == parts) {
                 Some((_, hosts)) => hosts.push(&status.host),
-                None => hosts_by_parts.push((parts, vec![&status.host])),
+                None => hosts_per_note.push((parts, vec![&status.host])),
             }
         }
     }
     let mut notes = Vec::new();
-    for (parts, hosts) in hosts_by_parts {
+    for (parts, hosts) in hosts_per_note {
         let mut note = format!(
             "Some parts of {} are not checked ({}): {}",
             join_with_and(&hosts),
@@ -165,7 +166,7 @@ mod tests {
     use crate::health::PartReading;
 
     #[test]
-    fn a_group_is_ok_only_if_all_of_it_was_read() {
+    fn a_group_is_ok_only_if_all_its_parts_were_checked() {
         let report = |letter| {
             let reading = PartReading::ok(PartGroup::Power, "PS1", "present");
             let reading = match letter {

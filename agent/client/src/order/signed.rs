@@ -1,12 +1,12 @@
 //! The text format of a signed order, which an operator sends to an agent through the MQTT broker.
 //!
 //! The message is ten lines of readable text, followed by one or two signatures from
-//! `ssh-keygen -Y sign -n palisade-order` (see OpenSSH's PROTOCOL.sshsig). The text addresses a single host,
-//! so only that host has to remember the order to reject a replay.
+//! `ssh-keygen -Y sign -n palisade-order` (see OpenSSH's PROTOCOL.sshsig). Each order is addressed to a
+//! single host. To reject a replay, only that host has to remember the orders that it has accepted.
 //!
-//! Version 2 adds an eleventh line with the backup or time that a plan restores. Version 3 adds a last line
-//! with the plan's question that the order answers. Orders that need neither use version 1, which earlier
-//! releases can read.
+//! Version 2 adds an eleventh line with the backup or time that a plan (an automated runbook) restores.
+//! Version 3 adds a final line that says which of a plan's questions the order answers. Orders that need
+//! neither use version 1, which earlier releases can read.
 
 use std::time::{Duration, SystemTime};
 

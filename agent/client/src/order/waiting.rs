@@ -109,8 +109,8 @@ impl HeldOrderStore {
         for stored in &mut self.0 {
             stored.held.age_ms = now_ms.saturating_sub(stored.given_ms);
         }
-        // An order that no longer waits is kept twice as long, so that other hosts can still read the result
-        // of an order that was approved at the last moment.
+        // An order that has been approved or withdrawn is kept twice as long, so that other hosts can still
+        // read the result of an order that was approved at the last moment.
         self.0.retain(|stored| {
             let factor = if stored.held.state == HeldOrderState::Waiting { 1 } else { 2 };
             stored.held.age_ms <= factor * duration_ms(VALIDITY_MAX)
@@ -133,10 +133,11 @@ impl HeldOrderStore {
             return Err("a command with this id was given before".to_owned());
         }
         if self.0.len() >= HELD_MAX {
-            let oldest_settled =
+            let oldest_decided_index =
                 self.0.iter().position(|stored| stored.held.state != HeldOrderState::Waiting);
-            self.0
-                .remove(oldest_settled.ok_or("too many commands wait for a second operator. Withdraw one")?);
+            self.0.remove(
+                oldest_decided_index.ok_or("too many commands wait for a second operator. Withdraw one")?,
+            );
         }
         let held = HeldOrder {
             id: id.to_owned(),
@@ -228,20 +229,20 @@ mod tests {
             question: None,
             reason: "hangs".to_owned(),
         };
-        let approves = |operator: &str, role| HeldOrderChange::Approved(operator.to_owned(), role);
-        let bert_approves = || approves("bert", TokenRole::Operate);
-        let anna_withdraws = || HeldOrderChange::Withdrawn("anna".into(), TokenRole::Operate);
+        let approval_by = |operator: &str, role| HeldOrderChange::Approved(operator.to_owned(), role);
+        let approval_by_bert = || approval_by("bert", TokenRole::Operate);
+        let withdrawal_by_anna = || HeldOrderChange::Withdrawn("anna".into(), TokenRole::Operate);
         for (changes, is_valid, now_ms, is_allowed) in [
-            (vec![bert_approves()], true, 600_000, true),
-            (vec![bert_approves()], true, 600_001, false),
-            (vec![bert_approves()], false, 1, false),
-            (vec![approves("ANNA", TokenRole::Operate)], true, 1, false),
-            (vec![approves("dora", TokenRole::Drill)], true, 1, false),
-            (vec![bert_approves(), approves("carl", TokenRole::Operate)], true, 1, false),
-            (vec![anna_withdraws(), bert_approves()], true, 1, false),
-            (vec![bert_approves(), anna_withdraws()], true, 1, false),
+            (vec![approval_by_bert()], true, 600_000, true),
+            (vec![approval_by_bert()], true, 600_001, false),
+            (vec![approval_by_bert()], false, 1, false),
+            (vec![approval_by("ANNA", TokenRole::Operate)], true, 1, false),
+            (vec![approval_by("dora", TokenRole::Drill)], true, 1, false),
+            (vec![approval_by_bert(), approval_by("carl", TokenRole::Operate)], true, 1, false),
+            (vec![withdrawal_by_anna(), approval_by_bert()], true, 1, false),
+            (vec![approval_by_bert(), withdrawal_by_anna()], true, 1, false),
             (vec![HeldOrderChange::Answered(true, String::new())], true, 1, false),
-            (vec![bert_approves(), HeldOrderChange::Answered(true, String::new())], true, 1, true),
+            (vec![approval_by_bert(), HeldOrderChange::Answered(true, String::new())], true, 1, true),
         ] {
             let mut orders = HeldOrderStore::default();
             orders.hold("1", fence.clone(), ("anna", "hash"), 0).unwrap();

@@ -25,7 +25,8 @@ pub(super) fn host_progress(status: &Status, name: &str) -> EffectProgress {
     for workload in
         status.workloads.iter().filter(|workload| workload.busy_hosts.iter().any(|host| host == name))
     {
-        // The target of a live migration is listed in `busy_hosts` instead of `takeover_candidates`.
+        // During a live migration, the target host is listed in `busy_hosts` instead of
+        // `takeover_candidates`. A workload with a second busy host therefore has somewhere to go.
         let has_nowhere_to_go = workload.busy_hosts.len() == 1
             && workload.takeover_candidates.as_ref().is_some_and(Vec::is_empty);
         if workload.unmanaged_remaining_ms.is_some() {
@@ -105,7 +106,7 @@ fn is_expected_to_stay(workload: &WorkloadStatus) -> bool {
         && (workload.pinned_to.is_some() || workload.unmanaged_remaining_ms.is_some())
 }
 
-/// Returns whether a host of `site` is ready to take over the workload `name`.
+/// Returns `Done` once a host of `site` is ready to take over the workload `name`.
 pub(super) fn site_takeover_progress(status: &Status, name: &str, site: &str) -> EffectProgress {
     let is_at_site = |host: &str| status.site_of(host) == Some(site);
     match status.workload_named(name) {

@@ -11,10 +11,11 @@ use palisade_core::record::AlarmCode;
 use super::{EffectProgress, power_off_progress};
 use crate::status::{HostState, ManualFenceState, ManualFenceStatus, Status};
 
-/// The agent and the caller measure an order's age from slightly different moments.
+/// The tolerance for comparing the age of an order with that of a reported fence. The agent and the caller
+/// start measuring at slightly different moments.
 const AGE_TOLERANCE: Duration = Duration::from_secs(1);
-/// If no status reports the order within this time, the executing agent is from an earlier release or has
-/// restarted.
+/// How long to wait for any status to report the order. If none does, the executing agent is from an earlier
+/// release or has restarted.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A host that has been silent for longer than this is not asked for its status.
 const MAX_SILENCE_MS: u64 = 5000;
@@ -132,7 +133,7 @@ impl<'a> AcceptedFenceOrder<'a> {
         }
     }
 
-    pub(super) fn return_progress(&self, status: &Status) -> EffectProgress {
+    pub(super) fn rejoin_progress(&self, status: &Status) -> EffectProgress {
         match self.power_on_progress(status) {
             failed @ EffectProgress::Failed(_) => failed,
             EffectProgress::Done(_) | EffectProgress::Pending(_) | EffectProgress::Stuck(_) => {

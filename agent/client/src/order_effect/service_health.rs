@@ -15,8 +15,8 @@ use crate::status::{CheckState, LocalWorkloadState, PeerCheckState, PinnedTo, St
 const LISTED_WORKLOADS_MAX: usize = 10;
 
 impl OrderEffect<'_> {
-    /// Returns the progress of the order, including the health checks. A successful result has one line per
-    /// fact.
+    /// Returns the progress of the order, including the health checks. On success, the message also says
+    /// where each workload runs and whether it answers, on separate lines.
     ///
     /// `fetch_status` reads the status of another host.
     pub fn overall_progress(
@@ -68,19 +68,21 @@ impl OrderEffect<'_> {
             } else {
                 remote_statuses.entry(host).or_insert_with(|| fetch_status(host)).as_ref()
             };
-            let reported = host_status.and_then(|host_status| host_status.workload_named(name));
-            let Some(reported) = reported.filter(|reported| reported.running_host() == Some(host)) else {
+            let workload_on_host = host_status.and_then(|host_status| host_status.workload_named(name));
+            let Some(workload_on_host) =
+                workload_on_host.filter(|workload_on_host| workload_on_host.running_host() == Some(host))
+            else {
                 return EffectProgress::Pending(format!(
                     "{host} has not reported whether workload {name} answers"
                 ));
             };
-            if let Err(progress) = check_health(reported, host) {
+            if let Err(progress) = check_health(workload_on_host, host) {
                 return progress;
             }
-            if reported.check.is_some() {
+            if workload_on_host.check.is_some() {
                 lines.push(format!("workload {name} answers"));
             }
-            if let Some(note) = reported.never_reached_note() {
+            if let Some(note) = workload_on_host.never_reached_note() {
                 lines.push(format!("note: {note}"));
             }
         }

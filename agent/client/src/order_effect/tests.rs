@@ -1,4 +1,4 @@
-//! Tests of how the progress of an order is read from a status.
+//! Tests of how the progress of an order (an operator's command) is derived from a cluster's status.
 
 use palisade_core::record::AlarmSubject;
 
@@ -78,8 +78,8 @@ fn a_start_is_done_only_when_the_workload_runs() {
     assert_eq!(OrderEffect::Runs("db").progress(&status(&["b"], &[])), done("workload db runs on b"));
     for code in [AlarmCode::RunsNowhere, AlarmCode::WorkloadOutsideItsHosts] {
         let mut status = status(&[], &[]);
-        let about = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
-        status.add_alarm_about(code, about, "workload db runs nowhere".to_owned());
+        let subject = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
+        status.add_alarm_about(code, subject, "workload db runs nowhere".to_owned());
         assert_eq!(OrderEffect::Runs("db").start_failure(&status), Some("workload db runs nowhere"));
         status.workloads[0].busy_hosts.push("b".to_owned());
         assert_eq!(OrderEffect::Runs("db").start_failure(&status), None, "b tries it again");
@@ -91,10 +91,10 @@ fn a_move_is_done_only_on_the_requested_host() {
     for (target, actual_host, is_done) in
         [(None, "b", true), (Some("c"), "c", true), (Some("c"), "b", false), (None, "a", false)]
     {
-        let mut moved = OrderEffect::for_move("db", target, Some(&status(&["a"], &[])));
-        assert_eq!(moved.progress(&status(&["a"], &[])), pending("workload db still runs on a"));
-        assert_eq!(moved.progress(&status(&["a"], &["a"])), pending("workload db does not run yet"));
-        let progress = moved.progress(&status(&[actual_host], &[]));
+        let mut effect = OrderEffect::for_move("db", target, Some(&status(&["a"], &[])));
+        assert_eq!(effect.progress(&status(&["a"], &[])), pending("workload db still runs on a"));
+        assert_eq!(effect.progress(&status(&["a"], &["a"])), pending("workload db does not run yet"));
+        let progress = effect.progress(&status(&[actual_host], &[]));
         assert_eq!(
             (progress.is_done(), matches!(progress, EffectProgress::Failed(_))),
             (is_done, !is_done),
@@ -105,7 +105,7 @@ fn a_move_is_done_only_on_the_requested_host() {
 
 #[test]
 fn a_host_is_drained_when_it_runs_nothing_that_can_leave() {
-    let drained = |candidates: &[&str], busy_hosts: &[&str], state: HostState| {
+    let drain_progress = |candidates: &[&str], busy_hosts: &[&str], state: HostState| {
         let mut status = status(busy_hosts, &[]);
         status.workloads[0].takeover_candidates = Some(names(candidates));
         status.hosts[1].drained = true;
@@ -113,19 +113,19 @@ fn a_host_is_drained_when_it_runs_nothing_that_can_leave() {
         status.hosts[1].last_workloads = names(&["db"]);
         OrderEffect::Drained("b").progress(&status)
     };
-    assert_eq!(drained(&["a"], &["b"], HostState::Member), pending("b still runs db"));
-    assert_eq!(drained(&[], &["a", "b"], HostState::Member), pending("b still runs db"));
-    assert_eq!(drained(&["c"], &["a"], HostState::Member), done("b runs no workloads"));
-    assert!(matches!(drained(&[], &["b"], HostState::Member), EffectProgress::Stuck(_)));
-    let mut pinned = status(&["b"], &[]);
-    pinned.hosts[1].drained = true;
-    pinned.workloads[0].takeover_candidates = Some(Vec::new());
-    pinned.workloads[0].pinned_to = Some(PinnedTo::Host);
+    assert_eq!(drain_progress(&["a"], &["b"], HostState::Member), pending("b still runs db"));
+    assert_eq!(drain_progress(&[], &["a", "b"], HostState::Member), pending("b still runs db"));
+    assert_eq!(drain_progress(&["c"], &["a"], HostState::Member), done("b runs no workloads"));
+    assert!(matches!(drain_progress(&[], &["b"], HostState::Member), EffectProgress::Stuck(_)));
+    let mut pinned_status = status(&["b"], &[]);
+    pinned_status.hosts[1].drained = true;
+    pinned_status.workloads[0].takeover_candidates = Some(Vec::new());
+    pinned_status.workloads[0].pinned_to = Some(PinnedTo::Host);
     assert_eq!(
-        OrderEffect::Drained("b").progress(&pinned),
+        OrderEffect::Drained("b").progress(&pinned_status),
         done("b runs only workloads that have no other host: db")
     );
-    assert!(!drained(&["a"], &[], HostState::Fencing).is_done());
+    assert!(!drain_progress(&["a"], &[], HostState::Fencing).is_done());
     let mut status = status(&[], &[]);
     assert_eq!(OrderEffect::Drained("b").progress(&status), pending("b is not drained"));
     assert_eq!(OrderEffect::OutOfCluster("b").progress(&status), pending("the state of b is `member`"));
@@ -149,7 +149,7 @@ fn progress_with_check(mut effect: OrderEffect<'_>, state: Option<CheckState>) -
 }
 
 #[test]
-fn a_start_a_move_and_a_drain_are_done_when_the_workload_answers() {
+fn an_order_that_starts_a_workload_waits_for_its_health_check() {
     let effects: [fn() -> OrderEffect<'static>; 4] = [
         || OrderEffect::Runs("db"),
         || OrderEffect::RunsOn { workload: "db", host: "b" },
@@ -199,7 +199,7 @@ fn a_drain_waits_only_for_the_workloads_that_it_has_stopped() {
 }
 
 #[test]
-fn a_failed_fence_does_not_fail_the_confirmation_that_follows_it() {
+fn confirming_a_host_off_succeeds_after_a_failed_fence() {
     let mut status = status(&[], &[]);
     let subject = AlarmSubject { host: Some("b".to_owned()), ..AlarmSubject::default() };
     status.add_alarm_about(AlarmCode::FenceFailed, subject, "no answer".to_owned());
@@ -207,10 +207,10 @@ fn a_failed_fence_does_not_fail_the_confirmation_that_follows_it() {
         OrderEffect::Fenced(AcceptedFenceOrder::new("b", None)).progress(&status),
         EffectProgress::Failed("no answer. The command remains valid".to_owned())
     );
-    let mut confirmed = OrderEffect::ConfirmedOff { host: "b", incarnation: None };
-    assert_eq!(confirmed.progress(&status), pending("b is not confirmed off yet"));
+    let mut confirmation = OrderEffect::ConfirmedOff { host: "b", incarnation: None };
+    assert_eq!(confirmation.progress(&status), pending("b is not confirmed off yet"));
     status.hosts[1].state = HostState::Dead;
-    assert_eq!(confirmed.progress(&status), done("b is confirmed off"));
+    assert_eq!(confirmation.progress(&status), done("b is confirmed off"));
 }
 
 #[test]
@@ -258,15 +258,19 @@ fn fence_result(mut effect: OrderEffect<'_>, state: ManualFenceState, age_ms: u6
 #[test]
 fn a_fence_reports_its_result_even_without_a_quorum() {
     use ManualFenceState::{Failed, Fencing, GivenUp, Isolated, Off, Superseded};
-    let fenced =
+    let result_for =
         |state, age_ms| fence_result(OrderEffect::Fenced(AcceptedFenceOrder::new("b", None)), state, age_ms);
-    let results = [Fencing, Off, Isolated, Superseded, Failed, GivenUp].map(|state| fenced(state, 2900));
+    let results = [Fencing, Off, Isolated, Superseded, Failed, GivenUp].map(|state| result_for(state, 2900));
     assert_eq!(results, [None, Some(true), Some(true), Some(true), Some(false), Some(false)]);
-    assert_eq!((fenced(Off, 60_000), fenced(GivenUp, 60_000)), (None, None), "these are earlier fences");
+    assert_eq!(
+        (result_for(Off, 60_000), result_for(GivenUp, 60_000)),
+        (None, None),
+        "these are earlier fences"
+    );
 }
 
 #[test]
-fn being_dead_before_the_fence_does_not_confirm_a_host_off() {
+fn the_dead_state_completes_a_fence_only_if_the_host_was_alive_before() {
     let mut status = status(&[], &[]);
     status.hosts[1].incarnation = Some("1".to_owned());
     let mut fence_of_member =
@@ -308,8 +312,8 @@ fn an_order_reports_only_the_kills_that_it_has_caused() {
         (OrderEffect::Drained("c"), 360, false),
         (OrderEffect::Runs("db"), 360, false),
     ] {
-        let kills = effect.kill_warnings(&local, Duration::from_secs(age_s), fetch_status);
-        let reported: Vec<_> = kills.iter().filter_map(|kill| kill.split(". ").next()).collect();
+        let warnings = effect.kill_warnings(&local, Duration::from_secs(age_s), fetch_status);
+        let reported: Vec<_> = warnings.iter().filter_map(|warning| warning.split(". ").next()).collect();
         let expected = is_reported.then_some("workload db did not stop cleanly, and was KILLED on b");
         assert_eq!(reported, expected.as_slice(), "{effect:?} {age_s}");
     }

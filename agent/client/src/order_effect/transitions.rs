@@ -1,7 +1,8 @@
 //! Determines whether a host is still starting or stopping the workload of an order.
 //!
-//! The agent limits that work by the workload's `start_timeout` and `stop_timeout`, or leaves the limit to a
-//! unit or a resource agent. So a command that waits for the order must not give up before the agent does.
+//! The agent limits that work by the workload's `start_timeout` and `stop_timeout`, or relies on the timeouts
+//! of a systemd unit or an OCF resource agent. So a command that waits for the order must not give up before
+//! the agent does.
 
 use palisade_core::record::AlarmCode;
 
@@ -33,10 +34,10 @@ fn is_in_local_transition(status: &Status, name: &str) -> bool {
     let Some(workload) = status.workload_named(name) else { return false };
     // The agent retries a failed kill forever, and a start waits until the audit log is writable. Neither has
     // a time limit, so the caller must not keep waiting.
-    let resists_kill = status
+    let has_kill_failed = status
         .active_alarms()
         .any(|alarm| alarm.code == AlarmCode::WorkloadNotKilled && alarm.is_about_workload(name));
-    if resists_kill || !status.journal.is_writable {
+    if has_kill_failed || !status.journal.is_writable {
         return false;
     }
     let awaits_first_answer = workload.local_state == LocalWorkloadState::Running
@@ -61,7 +62,8 @@ mod tests {
             ("running", Some(CheckState::Failing), false),
             ("running", None, false),
             ("paused", Some(CheckState::Waiting), false),
-            // A host that has claimed a workload may wait indefinitely for a fence.
+            // `claimed` means that the host intends to start the workload, but may have to wait indefinitely
+            // for another host to be fenced.
             ("claimed", None, false),
         ] {
             let status = |host: &str, state: &str| Status {
@@ -77,14 +79,14 @@ mod tests {
                 ..Status::default()
             };
             let effect = OrderEffect::Runs("db");
-            let elsewhere = status("a", "stopped");
+            let other_host_status = status("a", "stopped");
             assert_eq!(effect.is_in_transition(&status("b", state), |_| None), expected, "{state}");
             assert_eq!(
-                effect.is_in_transition(&elsewhere, |_| Some(status("b", state))),
+                effect.is_in_transition(&other_host_status, |_| Some(status("b", state))),
                 expected,
                 "{state}"
             );
-            assert!(!effect.is_in_transition(&elsewhere, |_| None), "{state}");
+            assert!(!effect.is_in_transition(&other_host_status, |_| None), "{state}");
 
             let mut unkillable = status("b", state);
             let subject = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };

@@ -19,23 +19,23 @@ fn a_request_for_another_host_keeps_its_own_query() {
 }
 
 #[test]
-fn the_states_and_fields_of_a_later_release_pass_through() {
+fn unknown_states_and_fields_are_preserved() {
     let host = HostStatus { state: "hibernating".into(), ..HostStatus::default() };
-    let mut later = json!(Status { host: "a".to_owned(), hosts: vec![host], ..Status::default() });
-    later["racks"] = json!(2);
+    let mut newer_status = json!(Status { host: "a".to_owned(), hosts: vec![host], ..Status::default() });
+    newer_status["racks"] = json!(2);
     let (StatusWithVerdict { status: parsed, .. }, text) =
-        cached_verdict().parse_response(&response(200, &later)).unwrap();
+        cached_verdict().parse_response(&response(200, &newer_status)).unwrap();
     assert_eq!(parsed.hosts[0].state, HostState::Other("hibernating".to_owned()));
     assert_eq!(json!(parsed)["hosts"][0]["state"], "hibernating");
-    assert_eq!(text, later.to_string());
+    assert_eq!(text, newer_status.to_string());
     assert!(matches!(
-        status().for_host("b").parse_response(&response(200, &later)),
+        status().for_host("b").parse_response(&response(200, &newer_status)),
         Err(AgentError::NotForwarded)
     ));
 }
 
 #[test]
-fn only_a_clear_refusal_means_that_an_order_has_no_effect() {
+fn only_a_4xx_error_rules_out_that_an_order_took_effect() {
     let request = order(OrderKind::Stop, &OrderBody::new("db", "test"));
     let rejected = OrderResponse::refused("no quorum");
     assert_eq!(request.parse_response(&response(409, &json!(rejected))).unwrap(), rejected);

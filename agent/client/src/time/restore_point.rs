@@ -1,4 +1,4 @@
-//! Parses an operator's answer when a plan asks which backup or time to restore.
+//! Parses an operator's answer when a plan (an automated runbook) asks which backup or time to restore.
 //!
 //! The answer is converted into an absolute time as soon as it is given. Otherwise, `10 min ago` or a time
 //! without an offset would mean something else on the host that performs the restore.
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_means_the_same_later_and_elsewhere() {
+    fn an_answer_is_stored_as_an_absolute_restore_point() {
         let now = humantime::parse_rfc3339("2026-12-24T15:00:00.75Z").unwrap();
         for (text, stored_text, option) in [
             ("10 min ago", "2026-12-24T14:50:00Z", Some("--at=2026-12-24T14:50:00Z")),

@@ -120,7 +120,8 @@ fn part_headline(alarm: &ActiveAlarm<'_>, status: &Status) -> Option<String> {
     }
 }
 
-/// Whether the alarm is about the loss of hosts that still have time to return before they are fenced.
+/// Whether it is too early to show the alarm, because it is about lost hosts that still have time to return
+/// before they are fenced.
 fn is_premature(alarm: &ActiveAlarm<'_>, status: &Status) -> bool {
     if alarm.code == AlarmCode::RunsNowhere {
         let workload = alarm.subject.workload.as_ref().and_then(|name| status.workload_named(name));
@@ -130,7 +131,7 @@ fn is_premature(alarm: &ActiveAlarm<'_>, status: &Status) -> bool {
     alarm.code == AlarmCode::SiteLost && status.quorate && is_site_in_fence_delay
 }
 
-/// Rewords the problem of a drained host if a plan has drained it.
+/// Rewords the problem of a drained host if a plan (an automated runbook) has drained it.
 ///
 /// A plan normally undrains the host in a later step. If the plan was stopped before that, nobody intends the
 /// drain to last, so it no longer counts as planned.
@@ -243,8 +244,8 @@ fn problems_without_alarm(status: &Status) -> Vec<Problem> {
             problems.push(Problem::with_topic_name("unfit", description));
         }
     }
-    // If the status has a coverage forecast, rely on that instead. Unlike this test, it knows whether
-    // watchdogs make up for the missing fence devices.
+    // Skip this test if the status has a coverage forecast, which predicts the result of losing each host.
+    // The forecast is more accurate, because it knows whether watchdogs make up for missing fence devices.
     if status.fence_paths.is_empty() && status.hosts.len() > 1 && status.coverage.is_none() {
         let description = "no fence device is configured, so no host can be fenced. Add a [[device]] for each host to cluster.toml";
         problems.push(Problem::with_topic_name("devices", description));

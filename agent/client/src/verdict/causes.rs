@@ -108,8 +108,9 @@ pub(super) fn absent_host<'a>(problem: &Problem, status: &'a Status) -> Option<&
         ProblemTopic::Alarm(AlarmCode::LinkSilent, subject) => {
             absent_hosts.find(|host| subject.host.as_ref() == Some(&host.name))
         }
-        // During planned work, a host's fence device may be unplugged with it. For a host that was lost
-        // unexpectedly, the device is needed now, so its failure is a problem of its own.
+        // During planned work, a host's fence device may be unplugged along with the host. If the host was
+        // lost unexpectedly, the device is needed to fence it, so a failure of the device is a separate
+        // problem.
         ProblemTopic::Alarm(AlarmCode::FencePathFailed, subject) => {
             let path =
                 status.fence_paths.iter().find(|path| subject.device.as_ref() == Some(&path.device))?;
@@ -117,7 +118,8 @@ pub(super) fn absent_host<'a>(problem: &Problem, status: &'a Status) -> Option<&
                 .find(|host| host.name == path.fenced_host && planned_absence_reason(host, status).is_some())
         }
         ProblemTopic::FailingProbe(name) if name == ClusterProbe::QuorumMargin.label() => absent_hosts.next(),
-        // These gaps are caused by a member, and need attention regardless of any absent host.
+        // A coverage gap means that workloads would stay down if a host were lost. These two kinds are caused
+        // by a host that is present, so no absence explains them.
         ProblemTopic::CoverageGap(
             CoverageGapCause::WorkloadPrerequisite | CoverageGapCause::MemberUnreported,
             _,

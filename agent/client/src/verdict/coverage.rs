@@ -71,8 +71,8 @@ fn explains(cause: &ProblemTopic, gap: &ProblemTopic) -> bool {
     };
     let is_only_workload = |name: &String| matches!(workloads.as_slice(), [only] if only == name);
     match cause {
-        // Agents of version 0.5.0 raise this alarm for the whole host, which the next arm handles. An alarm
-        // about one workload explains only that workload's gap.
+        // If this alarm is about one workload, it explains only that workload's gap. Agents of version 0.5.0
+        // raise the alarm for the whole host instead, and the next match arm handles that case.
         ProblemTopic::Alarm(Code::HostNotArmed, subject) if subject.workload.is_some() => {
             subject.workload.as_ref().is_some_and(is_only_workload)
         }
@@ -105,11 +105,11 @@ pub fn describe_coverage(status: &Status) -> String {
         return summary;
     }
 
-    let promise = format!("{summary} If a host is lost now, its workloads start elsewhere");
+    let failover_text = format!("{summary} If a host is lost now, its workloads start elsewhere");
     let exceptions = &coverage.manual_failover_workloads;
     if exceptions.is_empty() {
-        format!("{promise}.")
+        format!("{failover_text}.")
     } else {
-        format!("{promise}. The configuration does not allow that for {}.", join_with_and(exceptions))
+        format!("{failover_text}. The configuration does not allow that for {}.", join_with_and(exceptions))
     }
 }

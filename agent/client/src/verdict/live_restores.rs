@@ -47,14 +47,14 @@ fn problem(restore: &RunningRestore, status: &Status) -> Problem {
         ..AlarmSubject::default()
     };
     let topic = ProblemTopic::Alarm(AlarmCode::Other, subject);
-    let limits = format!(
+    let restrictions = format!(
         "Until the copy ends, {guest} needs the backup's repository, runs only on {host} (no failover, no migration), and gets no backup"
     );
     let Some(trouble) = &restore.trouble else {
         let description = format!("{host} is copying the disks of {guest} from backup {}", restore.backup);
         return Problem {
             planned: true,
-            cluster_response: Some(limits),
+            cluster_response: Some(restrictions),
             ..Problem::with_topic(topic, description)
         };
     };
@@ -83,7 +83,7 @@ fn problem(restore: &RunningRestore, status: &Status) -> Problem {
     };
     Problem {
         reason: Some(reason),
-        cluster_response: Some(limits),
+        cluster_response: Some(restrictions),
         remedy: Some(remedy),
         ..Problem::with_topic(topic, format!("the {} {}", restore.title(), trouble.predicate()))
     }
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_live_restore_is_planned_work_until_it_has_trouble() {
+    fn a_live_restore_is_planned_work_while_it_makes_progress() {
         let failed = LiveRestoreTrouble::Failed { reason: "no room".to_owned() };
         let stalled = LiveRestoreTrouble::Stalled { minutes: 4 };
         for (trouble, title) in [
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_live_restore_that_can_resume_outlasts_its_host() {
+    fn a_restore_on_a_lost_host_is_listed_only_if_it_can_resume() {
         for (is_live, runs_on, is_configured, is_shown) in [
             (true, None, true, true),
             (true, Some("b"), true, true),

@@ -34,7 +34,7 @@ pub(super) fn find_outages(status: &Status) -> Vec<Outage<'_>> {
     let managed: Vec<&WorkloadStatus> =
         status.workloads.iter().filter(|workload| workload.unmanaged_remaining_ms.is_none()).collect();
 
-    let mut by_awaited_hosts = BTreeMap::<&[String], Vec<&WorkloadStatus>>::new();
+    let mut workloads_by_lost_hosts = BTreeMap::<&[String], Vec<&WorkloadStatus>>::new();
     let mut down_for_other_reasons = Vec::new();
     for &workload in &managed {
         if !workload.is_down() || host_in_fence_delay(status, workload).is_some() {
@@ -43,12 +43,12 @@ pub(super) fn find_outages(status: &Status) -> Vec<Outage<'_>> {
         if workload.awaits_fencing_of.is_empty() {
             down_for_other_reasons.push(workload);
         } else {
-            by_awaited_hosts.entry(&workload.awaits_fencing_of).or_default().push(workload);
+            workloads_by_lost_hosts.entry(&workload.awaits_fencing_of).or_default().push(workload);
         }
     }
 
     let mut outages = Vec::new();
-    for (lost_hosts, workloads) in by_awaited_hosts {
+    for (lost_hosts, workloads) in workloads_by_lost_hosts {
         outages.push(lost_hosts_outage(status, &workloads, lost_hosts));
     }
     for workload in down_for_other_reasons {
@@ -69,7 +69,7 @@ fn lost_storage(workload: &WorkloadStatus) -> Option<(&str, &str)> {
     workload.running_host().zip(workload.guest.as_ref()?.lost_storage.as_deref())
 }
 
-/// Returns one outage for each storage that a host has lost, which lists all affected guests.
+/// Returns one outage for each storage that a host has lost. Each outage lists all affected guests.
 fn storage_outages<'a>(status: &'a Status, workloads: &[&WorkloadStatus]) -> Vec<Outage<'a>> {
     let mut guests_by_storage = BTreeMap::<_, Vec<String>>::new();
     for workload in workloads {
@@ -125,20 +125,20 @@ fn join_sentences(sentences: &[String]) -> Option<String> {
     if sentences.is_empty() { None } else { Some(sentences.join(". ")) }
 }
 
-/// Returns the outage of `workloads`, which cannot start until the hosts in `lost_names` are fenced.
+/// Returns the outage of `workloads`, which cannot start until the hosts in `lost_host_names` are fenced.
 fn lost_hosts_outage<'a>(
     status: &'a Status,
     workloads: &[&WorkloadStatus],
-    lost_names: &[String],
+    lost_host_names: &[String],
 ) -> Outage<'a> {
     let names: Vec<String> = workloads.iter().map(|workload| workload.name.clone()).collect();
     let lost_hosts: Vec<&HostStatus> =
-        status.hosts.iter().filter(|host| lost_names.contains(&host.name)).collect();
+        status.hosts.iter().filter(|host| lost_host_names.contains(&host.name)).collect();
 
     let is = if names.len() == 1 { "is" } else { "are" };
     let mut problem = Problem::outage(format!("{} {is} down", join_with_and(&names)));
     problem.duration_ms = workloads.iter().filter_map(|workload| workload.down_for_ms).max();
-    problem.reason = Some(describe_wait_for_fence(&names, lost_names, &lost_hosts));
+    problem.reason = Some(describe_wait_for_fence(&names, lost_host_names, &lost_hosts));
     let steps: Vec<String> = lost_hosts.iter().filter_map(|host| describe_next_step(status, host)).collect();
     problem.cluster_response = join_sentences(&steps);
 
@@ -149,7 +149,7 @@ fn lost_hosts_outage<'a>(
 
     let mut remedies = Vec::new();
     if let Some((alarm, site)) = site_lost_past_fence_delay(status)
-        && lost_names.iter().all(|host| status.site_of(host) == Some(site))
+        && lost_host_names.iter().all(|host| status.site_of(host) == Some(site))
     {
         covered_alarms.push(alarm);
         remedies.push(alarm.message.to_owned());
@@ -168,12 +168,12 @@ fn lost_hosts_outage<'a>(
     }
     problem.remedy = join_sentences(&remedies);
 
-    Outage { title_names: names, problem, covered_alarms, lost_hosts: lost_names.to_vec() }
+    Outage { title_names: names, problem, covered_alarms, lost_hosts: lost_host_names.to_vec() }
 }
 
 fn describe_wait_for_fence(
     workload_names: &[String],
-    lost_names: &[String],
+    lost_host_names: &[String],
     lost_hosts: &[&HostStatus],
 ) -> String {
     let possibly_running: Vec<&str> = workload_names
@@ -186,9 +186,9 @@ fn describe_wait_for_fence(
     } else {
         format!(", and {} may still be running there", join_with_and(&possibly_running))
     };
-    let hosts = join_with_and(lost_names);
+    let hosts = join_with_and(lost_host_names);
     let workloads = join_with_and(workload_names);
-    let (are, they_are) = if lost_names.len() == 1 { ("is", "it is") } else { ("are", "they are") };
+    let (are, they_are) = if lost_host_names.len() == 1 { ("is", "it is") } else { ("are", "they are") };
     format!("{hosts} {are} lost{caveat}. No other host starts {workloads} before {they_are} confirmed off")
 }
 

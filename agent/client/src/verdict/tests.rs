@@ -1,4 +1,5 @@
-//! Tests of the verdict: its title, the order of its problems, and their wording.
+//! Tests of the verdict, the overall assessment of a cluster: its title, the order of its problems, and their
+//! wording.
 
 use palisade_config::{FailurePolicy, ProbeLevel};
 use palisade_core::health::ProbeVerdict;
@@ -117,7 +118,7 @@ fn a_reboot_counts_as_planned_until_it_takes_too_long() {
 }
 
 #[test]
-fn a_joining_host_has_waited_since_it_began_to_join() {
+fn the_wait_of_a_joining_host_is_measured_from_when_it_began_to_join() {
     let mut status = healthy_status();
     status.host = "b".to_owned();
     status.hosts[0].state = "joining".into();
@@ -145,7 +146,7 @@ fn status_with_lost_host() -> Status {
 }
 
 #[test]
-fn a_healthy_cluster_promises_no_failover_without_a_forecast() {
+fn the_summary_mentions_no_failover_without_a_forecast() {
     let status = healthy_status();
     assert_eq!(
         ClusterVerdict::from_status(&status),
@@ -159,7 +160,9 @@ fn a_healthy_cluster_promises_no_failover_without_a_forecast() {
     assert_eq!(RebootVerdict::from_forecast("b", Err("no forecast".to_owned())).objections, ["no forecast"]);
 }
 
-fn with_gap(cause: CoverageGapCause, workloads: &[&str]) -> Status {
+/// Returns a status with a *coverage gap*: if host b were lost, `workloads` would stay down. An empty list
+/// stands for all workloads.
+fn status_with_coverage_gap(cause: CoverageGapCause, workloads: &[&str]) -> Status {
     let gap =
         CoverageGap { cause, hosts: names(&["b"]), workloads: names(workloads), reasons: names(&["why"]) };
     Status {
@@ -185,7 +188,7 @@ fn all_is_well_only_if_the_loss_of_each_host_is_known_to_be_covered() {
     assert!(describe_coverage(&status).ends_with("The configuration does not allow that for log."));
     let unknown = Status { coverage: Some(FailoverCoverage::default()), ..healthy_status() };
     assert_eq!(ClusterVerdict::from_status(&unknown).condition, ClusterCondition::Alarm);
-    let verdict = ClusterVerdict::from_status(&with_gap(CoverageGapCause::NoFenceProof, &[]));
+    let verdict = ClusterVerdict::from_status(&status_with_coverage_gap(CoverageGapCause::NoFenceProof, &[]));
     assert_eq!(
         (verdict.condition, verdict.title.as_str(), verdict.problems[0].code),
         (ClusterCondition::Alarm, "Alarm: the loss of b is not covered", Some(AlarmCode::HostLossNotCovered))
@@ -200,8 +203,10 @@ fn a_coverage_gap_is_grouped_under_a_cause_on_another_host() {
         (CoverageGapCause::NoFenceProof, AlarmCode::ReplicaFailed, false),
         (CoverageGapCause::NoFenceProof, AlarmCode::JournalFailed, true),
     ] {
-        let status =
-            with_gap(cause, if cause == CoverageGapCause::WorkloadPrerequisite { &["db"] } else { &[] });
+        let status = status_with_coverage_gap(
+            cause,
+            if cause == CoverageGapCause::WorkloadPrerequisite { &["db"] } else { &[] },
+        );
         let mut other = Status { host: "c".to_owned(), ..status.clone() };
         add_alarm(&mut other, code, subject.clone(), "it is broken: badly");
         let verdict = ClusterVerdict::with_members(&status, &[other]);
@@ -212,7 +217,7 @@ fn a_coverage_gap_is_grouped_under_a_cause_on_another_host() {
 }
 
 #[test]
-fn the_same_alarm_of_several_hosts_is_one_line() {
+fn identical_alarms_from_several_hosts_are_merged() {
     let [a, b, c] = ["a", "b", "c"].map(|host| {
         let mut status = Status { host: host.to_owned(), ..healthy_status() };
         status.add_alarm(AlarmCode::PrivilegeMissing, "memory is not locked".to_owned());
@@ -230,7 +235,7 @@ fn the_same_alarm_of_several_hosts_is_one_line() {
 }
 
 #[test]
-fn a_workload_that_has_not_answered_on_another_host_is_not_well() {
+fn a_pending_health_check_on_another_host_is_an_alarm() {
     let mut other = Status { host: "b".to_owned(), ..healthy_status() };
     other.workloads[0].check = Some(CheckStatus { state: "waiting".into(), last_failure: None });
     assert_eq!(
@@ -246,7 +251,7 @@ fn a_workload_that_has_not_answered_on_another_host_is_not_well() {
 /// The outage is listed first, with its reason, the cluster's next step and a remedy that fits the state of
 /// the fence.
 #[test]
-fn a_workload_that_waits_for_a_lost_host_is_one_problem() {
+fn a_lost_host_and_its_workload_are_reported_as_one_outage() {
     type Change = fn(&mut Status);
     let confirm_advice = "No fence device could confirm that the host is off. Once you are sure that b is off, run `palisade confirm b --checked TEXT`";
     let cases: [(Change, Option<&str>, Option<&str>); 5] = [
@@ -366,7 +371,7 @@ fn a_host_without_a_quorum_lists_the_unreachable_hosts() {
 }
 
 #[test]
-fn a_host_without_a_quorum_does_not_blame_a_host_that_it_hears() {
+fn a_host_that_sends_heartbeats_is_not_reported_as_unreachable() {
     let mut status = healthy_status();
     status.quorate = false;
     status.view = names(&["a"]);

@@ -31,11 +31,11 @@ pub(super) fn from_problems(problems: &[Problem], host: &str) -> String {
             format!("DOWN: {}", down.join(", "))
         }
         ClusterCondition::Alarm | ClusterCondition::Well => {
-            let more = match problems.iter().skip(1).filter(|problem| !problem.planned).count() {
+            let suffix = match problems.iter().skip(1).filter(|problem| !problem.planned).count() {
                 0 => String::new(),
-                more => format!(", and {more} more"),
+                count => format!(", and {count} more"),
             };
-            format!("Alarm: {}{more}", summarize(worst, host))
+            format!("Alarm: {}{suffix}", summarize(worst, host))
         }
     }
 }

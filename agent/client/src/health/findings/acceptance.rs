@@ -14,7 +14,8 @@ pub(super) fn covers((state, key): &(PartHealth, String), reading: &PartReading)
     if reading.finding_key == *key {
         return true;
     }
-    // For errors in the past, a different key means a new error.
+    // An error counter or a log entry records a past error, so a different key means that a new error has
+    // occurred.
     if matches!(reading.tracking, PartTracking::ErrorCounter | PartTracking::LogEntry) {
         return false;
     }
@@ -32,7 +33,7 @@ fn words(key: &str) -> impl Iterator<Item = &str> {
 }
 
 fn has_no_new_word(accepted_key: &str, reading: &PartReading) -> bool {
-    // An empty key has no words to compare, and stands for a different problem.
+    // An empty key would pass the word test trivially. Treat it as a different problem instead.
     !reading.finding_key.is_empty()
         && words(&reading.finding_key)
             .all(|word| word.parse::<u64>().is_ok() || words(accepted_key).any(|known| known == word))
@@ -80,7 +81,7 @@ mod tests {
     use PartHealth::{Fault, HostFailing, Warning};
 
     #[test]
-    fn an_acceptance_covers_an_improvement_and_nothing_else() {
+    fn an_acceptance_covers_a_changed_finding_only_if_it_has_improved() {
         for (group, accepted, current, is_covered) in [
             (Storage, (Warning, "disk /srv 19"), (Warning, "disk /srv 18"), true),
             (Storage, (Fault, "disk /srv 19"), (Warning, "disk /srv 19"), true),

@@ -45,12 +45,14 @@ pub(super) fn match_with_known(readings: &mut [PartReading], known_parts: &mut [
     }
 }
 
+/// Gives each of the `unidentified` readings the id of a matching part, and removes that part from
+/// `unmatched_parts`.
 fn assign_ids(unidentified: Vec<&mut PartReading>, unmatched_parts: &mut Vec<&mut TrackedPart>) {
     let mut renamed_drives = Vec::new();
     for reading in unidentified {
-        // Only a drive that is asleep or offline may be matched with an installed drive by name. Any other
-        // unreadable device with that name is either the dead drive, or a volume that has taken over its
-        // name.
+        // Match an installed drive by name only if the reading is from a drive that is asleep or offline. Any
+        // other unreadable device means that the installed drive has died, or that a RAID volume now has its
+        // name. In both cases, the drive must be reported as missing.
         let may_be_installed = reading.tracking == PartTracking::Unidentified;
         let matches_by_name = |part: &TrackedPart| {
             part.last_reading.name == reading.name && (may_be_installed || !part.is_installed)
@@ -75,9 +77,9 @@ fn assign_ids(unidentified: Vec<&mut PartReading>, unmatched_parts: &mut Vec<&mu
 
 fn take_first<'a>(
     parts: &mut Vec<&'a mut TrackedPart>,
-    is_wanted: &dyn Fn(&TrackedPart) -> bool,
+    predicate: &dyn Fn(&TrackedPart) -> bool,
 ) -> Option<&'a mut TrackedPart> {
-    let index = parts.iter().position(|part| is_wanted(part))?;
+    let index = parts.iter().position(|part| predicate(part))?;
     Some(parts.remove(index))
 }
 
@@ -87,9 +89,9 @@ fn take_first<'a>(
 /// accepted the part's finding.
 pub(super) fn reading_of_absent(part: &TrackedPart, is_complete: bool, is_accepted: bool) -> PartReading {
     let PartReading { id, group, name, .. } = &part.last_reading;
-    let gone = PartReading { id: id.clone(), ..PartReading::ok(*group, name, "gone") };
+    let substitute = PartReading { id: id.clone(), ..PartReading::ok(*group, name, "gone") };
     if !is_complete {
-        return gone.not_checked("it cannot be read now");
+        return substitute.not_checked("it cannot be read now");
     }
     if let Some(fault) = &part.confirmed_finding
         && fault.tracking == PartTracking::Array
@@ -97,18 +99,18 @@ pub(super) fn reading_of_absent(part: &TrackedPart, is_complete: bool, is_accept
         && !is_accepted
     {
         let finding = format!("{name} had a fault, and has now disappeared. Its data may be unavailable");
-        let gone = PartReading {
+        let substitute = PartReading {
             tracking: fault.tracking,
             is_ignored_by_placement: fault.is_ignored_by_placement,
-            ..gone
+            ..substitute
         };
-        return gone.with_finding(PartHealth::Fault, MISSING_KEY, &finding);
+        return substitute.with_finding(PartHealth::Fault, MISSING_KEY, &finding);
     }
     if !part.is_installed {
-        return gone;
+        return substitute;
     }
     let finding = format!(
         "the drive {name} (serial number {id}) has disappeared or no longer answers. If it was part of a RAID, that has lost redundancy"
     );
-    gone.with_finding(PartHealth::Fault, MISSING_KEY, &finding)
+    substitute.with_finding(PartHealth::Fault, MISSING_KEY, &finding)
 }

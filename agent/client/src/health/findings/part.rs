@@ -13,7 +13,7 @@ use palisade_proto::{Duration, Time};
 use super::{RETURN_DELAY, covers, installed, is_past_error};
 use crate::health::{Measure, MeasureKind, PartGroup, PartHealth, PartReading, PartTracking};
 
-/// Growth raises no alarm below this fill level, because a new disk is often filled on purpose.
+/// The fill level below which a growing disk raises no alarm, because a new disk is often filled on purpose.
 const FILL_WARNING_MIN_PERCENT: f64 = 60.0;
 
 /// A part's entry in the map of acceptances, which holds the accepted state and finding key.
@@ -30,7 +30,7 @@ pub(super) struct TrackedPart {
     pub(super) max_link_count: usize,
     /// Whether the part is built in, so that its disappearance is a fault.
     pub(super) is_installed: bool,
-    /// The number of readings in a row that the part's acceptance has not covered.
+    /// The number of consecutive readings that were either healthy or worse than the accepted finding.
     pub(super) uncovered_readings: u32,
     fill_trends: BTreeMap<String, Trend>,
     corrected_errors: CorrectedMemoryErrors,
@@ -82,8 +82,8 @@ impl TrackedPart {
 
     /// Whether the last reading shows a change that is not confirmed yet.
     pub(super) fn is_changing(&self) -> bool {
-        let grade = grade_of(self.last_reading.state);
-        grade != ProbeVerdict::Unknown && grade != self.hysteresis.verdict()
+        let last_verdict = verdict_of(self.last_reading.state);
+        last_verdict != ProbeVerdict::Unknown && last_verdict != self.hysteresis.verdict()
     }
 
     /// Processes a new reading. This can confirm or end a finding, and can end the part's acceptance.
@@ -103,8 +103,8 @@ impl TrackedPart {
         }
         self.recovered_at.take_if(|time| now >= time.after(RETURN_DELAY));
 
-        let grade = grade_of(self.last_reading.state);
-        if grade == ProbeVerdict::Unknown {
+        let last_verdict = verdict_of(self.last_reading.state);
+        if last_verdict == ProbeVerdict::Unknown {
             return;
         }
 
@@ -112,7 +112,7 @@ impl TrackedPart {
             finding.state == PartHealth::HostFailing && !is_covered(&acceptance, finding)
         });
         self.expire_acceptance(acceptance, settings);
-        self.update_confirmed_finding(grade, settings);
+        self.update_confirmed_finding(last_verdict, settings);
         if self.hysteresis.verdict() == ProbeVerdict::Failed {
             self.recovered_at = None;
         } else if was_failing {
@@ -120,8 +120,8 @@ impl TrackedPart {
         }
     }
 
-    /// Returns the confirmed finding if it is an error in the past that nobody has accepted. Healthy readings
-    /// do not end such a finding.
+    /// Returns the confirmed finding if it records a past error, such as a log entry, that nobody has
+    /// accepted. Healthy readings do not end such a finding.
     fn unaccepted_past_error(&self, acceptance: &AcceptanceEntry<'_>) -> Option<&PartReading> {
         self.confirmed_finding
             .as_ref()
@@ -143,16 +143,16 @@ impl TrackedPart {
         }
     }
 
-    fn update_confirmed_finding(&mut self, grade: ProbeVerdict, settings: &HostCheckSettings) {
+    fn update_confirmed_finding(&mut self, last_verdict: ProbeVerdict, settings: &HostCheckSettings) {
         let readings_to_confirm =
             if is_past_error(&self.last_reading) { 1 } else { settings.failure_threshold };
-        self.hysteresis.observe(grade, readings_to_confirm, settings.recovery_threshold);
+        self.hysteresis.observe(last_verdict, readings_to_confirm, settings.recovery_threshold);
 
         let has_degraded_finding =
             self.confirmed_finding.as_ref().is_some_and(|finding| finding.state != PartHealth::HostFailing);
         match self.hysteresis.verdict() {
             ProbeVerdict::Healthy | ProbeVerdict::Unknown => self.confirmed_finding = None,
-            verdict if verdict == grade => self.confirmed_finding = Some(self.last_reading.clone()),
+            verdict if verdict == last_verdict => self.confirmed_finding = Some(self.last_reading.clone()),
             // The recent readings were mixed. They confirm a fault, but not that the host is about to fail.
             ProbeVerdict::Degraded if !has_degraded_finding => {
                 let finding = if self.last_reading.state.is_finding() {
@@ -243,7 +243,7 @@ fn is_covered(acceptance: &AcceptanceEntry<'_>, finding: &PartReading) -> bool {
 }
 
 /// Maps the state of a part to the scale that [`Hysteresis`] uses.
-pub(super) fn grade_of(state: PartHealth) -> ProbeVerdict {
+pub(super) fn verdict_of(state: PartHealth) -> ProbeVerdict {
     match state {
         PartHealth::Ok => ProbeVerdict::Healthy,
         PartHealth::Warning | PartHealth::Fault => ProbeVerdict::Degraded,

@@ -1,4 +1,5 @@
-//! Tests of the findings that survive a reboot, and of parts whose disappearance is a fault.
+//! Tests of the findings (faults of a host's parts) that survive a reboot, and of parts whose disappearance
+//! is a fault.
 
 use palisade_core::health::ProbeVerdict;
 
@@ -13,7 +14,7 @@ struct Host {
 
 impl Host {
     /// Records the same readings `times` times, and returns the ids of the parts that then have an alarm.
-    fn read(&mut self, times: usize, parts: &[PartReading], is_complete: bool) -> String {
+    fn record_readings(&mut self, times: usize, parts: &[PartReading], is_complete: bool) -> String {
         let mut settings = HostCheckSettings::default();
         settings.failure_threshold = 3;
         settings.recovery_threshold = 3;
@@ -88,94 +89,96 @@ fn a_drive_that_vanishes_is_a_fault_unless_it_is_replaced_or_removable() {
         ("sda=A sdb=u", "sda=A", ""),
         ("sda=A sdb=z", "sda=A sdb=B", ""),
     ] {
-        for reboots in [false, true] {
+        for should_reboot in [false, true] {
             let mut host = Host::default();
-            host.read(1, &drives(before), true);
-            if reboots {
+            host.record_readings(1, &drives(before), true);
+            if should_reboot {
                 host.reboot();
             }
-            assert_eq!(host.read(3, &[], false), "");
-            assert_eq!(host.read(3, &drives(after), true), alarms, "{before} -> {after}");
+            assert_eq!(host.record_readings(3, &[], false), "");
+            assert_eq!(host.record_readings(3, &drives(after), true), alarms, "{before} -> {after}");
         }
     }
 }
 
+/// The alarm ends if the drive returns or is replaced, or if an operator accepts the loss.
 #[test]
-fn a_missing_drive_alarms_until_it_returns_or_is_replaced_or_accepted() {
-    for (later, is_accepted) in [("sda=A sdb=B", false), ("sda=A sdc=C", false), ("sda=A", true)] {
+fn the_alarm_for_a_missing_drive_lasts_until_it_is_resolved() {
+    for (later_drives, is_accepted) in [("sda=A sdb=B", false), ("sda=A sdc=C", false), ("sda=A", true)] {
         let mut host = Host::default();
-        host.read(1, &drives("sda=A sdb=B"), true);
-        host.read(3, &drives("sda=A"), true);
+        host.record_readings(1, &drives("sda=A sdb=B"), true);
+        host.record_readings(3, &drives("sda=A"), true);
         host.reboot();
-        assert_eq!(host.read(5, &drives("sda=A"), true), "B");
+        assert_eq!(host.record_readings(5, &drives("sda=A"), true), "B");
         if is_accepted {
             host.accept("B");
             host.reboot();
         }
-        assert_eq!(host.read(3, &drives(later), true), "", "{later}");
+        assert_eq!(host.record_readings(3, &drives(later_drives), true), "", "{later_drives}");
     }
 }
 
 #[test]
-fn the_fault_of_an_array_does_not_end_with_its_disappearance() {
+fn an_array_fault_persists_when_the_array_disappears() {
     let healthy =
         PartReading { tracking: PartTracking::Array, ..PartReading::ok(PartGroup::Storage, "md0", "") };
     let degraded = [healthy.clone().with_finding(PartHealth::Fault, "1", "bad")];
     let healthy = [healthy];
     let mut host = Host::default();
-    host.read(3, &healthy, true);
-    assert_eq!(host.read(5, &[], true), "");
+    host.record_readings(3, &healthy, true);
+    assert_eq!(host.record_readings(5, &[], true), "");
 
-    host.read(3, &degraded, true);
+    host.record_readings(3, &degraded, true);
     host.reboot();
-    assert_eq!(host.read(9, &[], true), "md0");
-    assert_eq!(host.read(3, &healthy, true), "");
+    assert_eq!(host.record_readings(9, &[], true), "md0");
+    assert_eq!(host.record_readings(3, &healthy, true), "");
 
-    host.read(3, &degraded, true);
-    host.read(3, &[], true);
+    host.record_readings(3, &degraded, true);
+    host.record_readings(3, &[], true);
     host.accept("md0");
-    assert_eq!(host.read(5, &[], true), "");
+    assert_eq!(host.record_readings(5, &[], true), "");
 
-    host.read(3, &degraded, true);
+    host.record_readings(3, &degraded, true);
     host.accept("md0");
-    assert_eq!(host.read(9, &[], true), "", "an array with an accepted fault may be removed");
+    assert_eq!(host.record_readings(9, &[], true), "", "an array with an accepted fault may be removed");
 }
 
 #[test]
-fn a_past_error_alarms_immediately_and_until_it_is_accepted() {
+fn a_logged_or_counted_error_raises_an_alarm_until_accepted() {
     for tracking in [PartTracking::LogEntry, PartTracking::ErrorCounter] {
         let healthy = PartReading::ok(PartGroup::Memory, "DIMM", "");
         let error = |key| {
             [PartReading { tracking, ..healthy.clone() }.with_finding(PartHealth::HostFailing, key, "bad")]
         };
         let mut host = Host::default();
-        assert_eq!(host.read(1, &error("2"), true), "DIMM");
+        assert_eq!(host.record_readings(1, &error("2"), true), "DIMM");
         host.reboot();
-        assert_eq!(host.read(5, &[], true), "DIMM");
+        assert_eq!(host.record_readings(5, &[], true), "DIMM");
         host.now = host.now.after(RETURN_DELAY);
-        assert_eq!(host.read(5, std::slice::from_ref(&healthy), true), "DIMM");
+        assert_eq!(host.record_readings(5, std::slice::from_ref(&healthy), true), "DIMM");
         host.accept("DIMM");
         host.reboot();
-        assert_eq!(host.read(5, &error("2"), true), "");
-        assert_eq!(host.read(1, &error("1"), true), "DIMM");
+        assert_eq!(host.record_readings(5, &error("2"), true), "");
+        assert_eq!(host.record_readings(1, &error("1"), true), "DIMM");
         host.accept("DIMM");
-        assert_eq!(host.read(5, std::slice::from_ref(&healthy), true), "");
+        assert_eq!(host.record_readings(5, std::slice::from_ref(&healthy), true), "");
     }
 }
 
-/// Until the part has been read again, the finding only degrades the BMC probe, and does not fail it.
+/// After a reboot, the restored finding still raises an alarm. Until the part has been read again, the
+/// finding makes the BMC probe `Degraded` instead of `Failed`.
 #[test]
 fn a_remembered_finding_lasts_until_the_part_reads_healthy() {
     let healthy = PartReading::ok(PartGroup::Cooling, "FAN1", "");
     let failed =
         PartReading { fails_bmc_probe: true, ..healthy.clone() }.with_finding(PartHealth::Fault, "", "bad");
     let mut host = Host::default();
-    host.read(3, &[failed], true);
+    host.record_readings(3, &[failed], true);
     host.reboot();
     assert_eq!((host.alarms().as_str(), host.tracker.bmc_finding(host.now)), ("FAN1", None));
-    assert_eq!(host.read(5, &[], false), "FAN1");
+    assert_eq!(host.record_readings(5, &[], false), "FAN1");
     assert_eq!(host.tracker.bmc_finding(host.now).unwrap().verdict, ProbeVerdict::Degraded);
-    assert_eq!(host.read(3, &[healthy], true), "");
+    assert_eq!(host.record_readings(3, &[healthy], true), "");
 }
 
 #[test]
@@ -183,12 +186,12 @@ fn a_link_that_is_lost_during_a_reboot_raises_an_alarm() {
     let bond =
         |links| [PartReading { link_count: Some(links), ..PartReading::ok(PartGroup::Network, "bond0", "") }];
     let mut host = Host::default();
-    host.read(1, &bond(2), true);
+    host.record_readings(1, &bond(2), true);
     host.reboot();
-    assert_eq!(host.read(3, &bond(1), true), "bond0");
+    assert_eq!(host.record_readings(3, &bond(1), true), "bond0");
     host.accept("bond0");
     host.reboot();
-    assert_eq!(host.read(3, &bond(1), true), "");
+    assert_eq!(host.record_readings(3, &bond(1), true), "");
     assert_eq!(host.tracker.part_reports(host.now)[0].reading.state, PartHealth::Ok);
 }
 
@@ -209,9 +212,9 @@ fn drifting_values_do_not_change_what_is_stored() {
         ]
     };
     let mut host = Host::default();
-    host.read(3, &parts("70 °C"), true);
+    host.record_readings(3, &parts("70 °C"), true);
     let stored = host.tracker.remembered("machine");
-    host.read(3, &parts("71 °C"), true);
+    host.record_readings(3, &parts("71 °C"), true);
     assert!(stored.has_same_parts(&host.tracker.remembered("machine")));
     host.reboot();
     assert!(stored.has_same_parts(&host.tracker.remembered("machine")));

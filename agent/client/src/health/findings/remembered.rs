@@ -7,7 +7,7 @@ use palisade_config::ProbeLevel;
 use palisade_proto::{Duration, Time};
 use serde::{Deserialize, Serialize};
 
-use super::part::grade_of;
+use super::part::verdict_of;
 use super::{CHECKS_MAX, FindingTracker, PARTS_MAX, TrackedCheck, TrackedPart};
 use crate::health::{PartGroup, PartHealth, PartReading};
 
@@ -33,14 +33,16 @@ struct RememberedPart {
     #[serde(default)]
     #[serde(rename = "members")]
     max_link_count: usize,
-    /// Relative to the boot during which the record was written.
+    /// When the part stopped indicating that the host was about to fail. The time is relative to the boot
+    /// during which this record was written.
     #[serde(default)]
     #[serde(rename = "recovered")]
     recovered_at: Option<Time>,
 }
 
 impl RememberedParts {
-    /// Whether both have the same parts and findings, apart from the values in the findings' descriptions.
+    /// Whether `self` and `other` have the same parts and findings. Measured values and descriptions are
+    /// ignored.
     #[must_use]
     pub fn has_same_parts(&self, other: &Self) -> bool {
         self.machine == other.machine
@@ -70,11 +72,12 @@ impl RememberedPart {
         );
         part.is_installed = self.is_installed;
         part.max_link_count = self.max_link_count;
-        // The clock restarts at boot, so the stored time can lie in the future. In that case, the period
-        // during which workloads are kept away starts over.
+        // Workloads stay away from a host for a while after one of its parts has recovered. The clock
+        // restarts at boot, so the stored time can be in the future. That waiting period then starts again
+        // from now.
         part.recovered_at = self.recovered_at.map(|time| time.min(now));
         if reading.state.is_finding() {
-            part.hysteresis.observe(grade_of(reading.state), 1, 1);
+            part.hysteresis.observe(verdict_of(reading.state), 1, 1);
             part.confirmed_finding = Some(reading);
         }
         part
@@ -86,7 +89,8 @@ fn healthy_reading_of(reading: &PartReading) -> PartReading {
 }
 
 impl FindingTracker {
-    /// Returns the state that has to survive a reboot of `machine`, except for the acceptances.
+    /// Returns the state that has to survive a reboot of `machine`, except for the findings that operators
+    /// have accepted, which are stored separately.
     #[must_use]
     pub fn remembered(&self, machine: &str) -> RememberedParts {
         let mut parts = Vec::new();

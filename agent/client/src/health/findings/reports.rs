@@ -11,7 +11,8 @@ use palisade_core::record::AlarmCode;
 use palisade_proto::{Duration, Time};
 
 use super::{
-    ALARMS_MAX, FindingTracker, PartAlarm, RETURN_DELAY, TrackedCheck, TrackedPart, explains, is_past_error,
+    ALARMS_MAX, FindingTracker, PartAlarm, RETURN_DELAY, TrackedCheck, TrackedPart, explains_summary,
+    is_past_error,
 };
 use crate::health::{BMC_CHECK, PartHealth, PartReading, PartReport, PartTracking};
 
@@ -19,7 +20,8 @@ use crate::health::{BMC_CHECK, PartHealth, PartReading, PartReport, PartTracking
 const OVERDUE_MARGIN: Duration = Duration::secs(120);
 
 impl FindingTracker {
-    /// Returns a report on every part. Accepted entries of the BMC's event log are settled, and are left out.
+    /// Returns a report on every part. Entries of the BMC's event log are omitted once an operator has
+    /// accepted them.
     #[must_use]
     pub fn part_reports(&self, now: Time) -> Vec<PartReport> {
         self.all_reports(now)
@@ -35,14 +37,15 @@ impl FindingTracker {
         let mut reports: Vec<PartReport> =
             check.parts.iter().map(|part| self.report_of_part(check_name, check, part, now)).collect();
 
-        // A summary sensor, such as the one for power redundancy, stays silent only while the alarm of
-        // another part explains it. An accepted fault has no alarm, so a later loss of redundancy needs its
-        // own.
+        // Some sensors summarise several parts, such as the one for power redundancy. Such a sensor needs no
+        // alarm while one of those parts has an alarm for the same fault. An accepted fault has no alarm, so
+        // in that case the sensor must raise its own.
         let causes: Vec<PartReport> =
             reports.iter().filter(|report| report.reading.state.is_finding()).cloned().collect();
         for report in &mut reports {
             if report.check == BMC_CHECK && report.reading.is_alarm_redundant {
-                report.reading.is_alarm_redundant = causes.iter().any(|cause| explains(cause, report));
+                report.reading.is_alarm_redundant =
+                    causes.iter().any(|cause| explains_summary(cause, report));
             }
         }
         reports
@@ -64,7 +67,8 @@ impl FindingTracker {
             part.recovered_at.map(|time| time.after(RETURN_DELAY)).filter(|until| now < *until);
         if let Some(blocked_until) = blocked_until {
             if !is_confirmed {
-                // Drop any unconfirmed finding, because this report counts as confirmed.
+                // The report on a recovered part is always marked as confirmed. Drop the unconfirmed finding,
+                // which would otherwise be presented as confirmed too.
                 reading = PartReading {
                     id: reading.id,
                     ..PartReading::ok(reading.group, &reading.name, &reading.value)
@@ -110,12 +114,12 @@ impl FindingTracker {
                 reports.iter().take(ALARMS_MAX).map(|report| part_alarm(report, host, drains_automatically)),
             );
 
-            let omitted = reports.len().saturating_sub(ALARMS_MAX);
-            if omitted > 0
+            let omitted_count = reports.len().saturating_sub(ALARMS_MAX);
+            if omitted_count > 0
                 && let Some(last_alarm) = alarms.last_mut()
             {
                 last_alarm.message +=
-                    &format!(". `palisade health {host}` shows {omitted} more of this kind");
+                    &format!(". `palisade health {host}` shows {omitted_count} more of this kind");
             }
         }
         alarms.sort_by_key(|alarm| alarm.code != AlarmCode::HostFailing);

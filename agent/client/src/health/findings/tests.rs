@@ -1,4 +1,5 @@
-//! Tests of how readings confirm and end findings, and of how operators accept them.
+//! Tests of how readings confirm and end *findings*, the faults of a host's parts. An operator can *accept* a
+//! finding, which silences its alarm.
 
 use palisade_core::health::ProbeVerdict;
 
@@ -191,7 +192,7 @@ fn the_number_of_alarms_per_check_is_limited() {
 }
 
 #[test]
-fn only_marked_findings_fail_the_bmc_probe() {
+fn only_findings_with_fails_bmc_probe_fail_the_probe() {
     for (fails_probe, verdict) in [(false, ProbeVerdict::Degraded), (true, ProbeVerdict::Failed)] {
         let mut fixture = Fixture::default();
         assert_eq!(fixture.tracker.bmc_finding(fixture.now), None);
@@ -209,27 +210,37 @@ fn only_marked_findings_fail_the_bmc_probe() {
 }
 
 #[test]
-fn a_lost_redundancy_is_accepted_with_its_cause_and_a_later_one_is_not() {
+fn accepting_a_fault_covers_only_the_redundancy_loss_that_it_caused() {
     let fault = |name| PartReading::ok(PartGroup::Power, name, "").with_finding(PartHealth::Fault, "", "bad");
-    let lost = || PartReading { is_alarm_redundant: true, ..fault("Redundancy") };
-    for (at_acceptance, later, alarms, verdict) in [
-        (vec![fault("PS2"), lost()], vec![fault("PS2"), lost()], "", ProbeVerdict::Healthy),
-        (vec![fault("PS2")], vec![fault("PS2"), lost()], "Redundancy", ProbeVerdict::Failed),
+    let lost_redundancy = || PartReading { is_alarm_redundant: true, ..fault("Redundancy") };
+    for (readings_at_acceptance, later_readings, alarms, verdict) in [
         (
-            vec![fault("PS2"), fault("PS3"), lost()],
-            vec![fault("PS2"), lost()],
+            vec![fault("PS2"), lost_redundancy()],
+            vec![fault("PS2"), lost_redundancy()],
+            "",
+            ProbeVerdict::Healthy,
+        ),
+        (vec![fault("PS2")], vec![fault("PS2"), lost_redundancy()], "Redundancy", ProbeVerdict::Failed),
+        (
+            vec![fault("PS2"), fault("PS3"), lost_redundancy()],
+            vec![fault("PS2"), lost_redundancy()],
             "Redundancy",
             ProbeVerdict::Failed,
         ),
-        (vec![fault("PS2")], vec![fault("PS2"), fault("PS3"), lost()], "PS3", ProbeVerdict::Failed),
+        (
+            vec![fault("PS2")],
+            vec![fault("PS2"), fault("PS3"), lost_redundancy()],
+            "PS3",
+            ProbeVerdict::Failed,
+        ),
     ] {
         let mut fixture = Fixture::default();
         for _ in 0..3 {
-            fixture.record(at_acceptance.clone(), true);
+            fixture.record(readings_at_acceptance.clone(), true);
         }
         fixture.tracker.accept("PS2", fixture.now).unwrap();
         for _ in 0..3 {
-            fixture.record(later.clone(), true);
+            fixture.record(later_readings.clone(), true);
         }
         let parts: String =
             fixture.tracker.alarms("a", true, fixture.now).into_iter().map(|alarm| alarm.part).collect();

@@ -21,7 +21,8 @@ pub(super) fn outage(status: &Status) -> Option<Outage<'_>> {
 
     let admission_alarm = status.alarm(AlarmCode::NotAdmitted);
     let site_alarm = status.lost_site().map(|(alarm, _)| alarm);
-    // A host that hears a running cluster is only waiting to be admitted, so no other host is missing.
+    // A host that receives heartbeats from a running cluster is only waiting to be admitted, so no other host
+    // is missing.
     let members = members_to_join(status);
     let missing = if members.is_empty() { MissingHosts::find(status) } else { MissingHosts::default() };
 
