@@ -30,12 +30,12 @@ use tool::{RawBackupCommand, RawPgBackRest, RawRestic, RawVirtNbdBackup};
 
 /// SAFE-12: the number of tables is limited, because each one adds probes on every host.
 pub(crate) const BACKUPS_MAX: usize = 64;
-/// A shorter interval would keep a host busy with looking for changed files.
+/// The shortest interval between backups. With less, a host would constantly scan for changed files.
 const MIN_INTERVAL: Duration = Duration::secs(60);
 const MAX_INTERVAL: Duration = Duration::secs(31 * 24 * 3600);
 const DAY: Duration = Duration::secs(24 * 3600);
 const WEEK: Duration = Duration::secs(7 * 24 * 3600);
-/// Windows may install updates while it boots.
+/// How long a restored VM may take to boot by default. Windows may install updates while it boots.
 const DEFAULT_BOOT_TIMEOUT: Duration = Duration::secs(300);
 const GIB: u64 = 1 << 30;
 /// The default directory for restore tests. PostgreSQL and QEMU read the restored data as other users, so it
@@ -129,9 +129,9 @@ pub struct Backup {
     pub tool: BackupTool,
     /// One or two repositories, in the order in which a restore tries them.
     pub repositories: Vec<Repository>,
-    /// Patterns of the files that restic leaves out.
+    /// Patterns for the files that restic excludes.
     pub exclude: Vec<String>,
-    /// The most bytes a second that restic transfers in a job.
+    /// The limit on restic's transfer rate in a job, in bytes per second.
     pub bandwidth_limit: Option<u64>,
     /// How many processes or cores the tool uses.
     pub process_count: Option<u32>,
@@ -147,7 +147,7 @@ pub struct Backup {
     pub retention: Option<Retention>,
     /// The regular restore test, unless it is disabled.
     pub restore_test: Option<RestoreTest>,
-    /// Whether the repositories are read regularly.
+    /// Whether the integrity of the repositories is checked regularly.
     pub verify: bool,
     /// The regular check of the live data, if one is configured.
     pub scrub: Option<Scrub>,
@@ -160,7 +160,7 @@ pub enum BackupTask {
     Save,
     /// Restores the backup into a scratch directory.
     RestoreTest,
-    /// Reads a part of the repository.
+    /// Checks the integrity of a part of the repository.
     VerifyRepository,
     /// Watches how PostgreSQL archives its log.
     WatchWalArchive,
@@ -244,7 +244,7 @@ pub struct RestoreTest {
     pub check_command: Option<Vec<String>>,
     /// How long a restored virtual machine may take to show a sign of life, if there is no `check_command`.
     pub boot_timeout: Duration,
-    /// The most bytes that the restored copy may take.
+    /// The maximum size of the restored copy.
     pub max_bytes: u64,
     /// The directory into which the backup is restored.
     pub folder: PathBuf,

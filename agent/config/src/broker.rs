@@ -50,7 +50,7 @@ impl BrokerTls {
     }
 }
 
-/// A user name with the reference to its password.
+/// A user name and the location of the user's password.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Login {

@@ -37,7 +37,7 @@ use crate::workload::Workload;
 
 /// The longest name of a cluster.
 const CLUSTER_NAME_MAX: usize = 32;
-/// Many UPS devices report a low battery two minutes before it is empty.
+/// The default of `power_down_within`. Many UPS devices warn two minutes before their battery is depleted.
 pub(crate) const DEFAULT_POWER_DOWN_TIMEOUT: Duration = Duration::secs(120);
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
@@ -77,30 +77,30 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
 pub struct Cluster {
     /// The cluster's name: `[a-z0-9-]{1,32}`; part of every MQTT topic.
     pub name: String,
-    /// Which set of timing defaults the file asked for.
+    /// The selected set of timing defaults.
     pub profile: TimingProfile,
     /// What happens to the workloads of a host that loses quorum (SAFE-3).
     pub on_quorum_loss: OnQuorumLoss,
-    /// Whether `on_quorum_loss` is `stop` by default, and would be `keep` without the watchdog.
+    /// Whether `on_quorum_loss` defaults to `stop` only because a watchdog is configured.
     pub stop_implied_by_watchdog: bool,
     /// Whether the hosts are connected by a cable without a switch, so that the link goes down when the other
     /// host does.
     pub has_direct_cable: bool,
     /// Whether a host accepts a configuration from the agents of the other hosts.
     pub allows_agent_push: bool,
-    /// How long the workloads may take to stop when a UPS runs out.
+    /// How long the workloads may take to stop when the battery of a UPS runs low.
     pub power_down_timeout: Duration,
     /// The URL of the web UI, to which notifications link.
     pub web_url: Option<String>,
-    /// Incremented by each change that a host has missed. The digest includes it, so that host cannot join
-    /// until it has caught up.
+    /// A counter that is incremented when the configuration changes while a host is off. Hosts must agree on
+    /// the revision, so that host cannot rejoin until it has received the new configuration.
     pub revision: u32,
     /// The cluster keys, at least one. The first key encrypts, and all of them decrypt.
     pub keys: Vec<KeyRef>,
-    /// All time-outs of the protocol, checked against one another (SAFE-10).
+    /// All timeouts of the protocol, checked against one another (SAFE-10).
     pub timing: Timing,
-    /// Whether `grace` is short only because each host has two links, although the file does not say that
-    /// they are independent.
+    /// Whether `timing.grace` has its short default, on the assumption that the two network links of a host
+    /// cannot fail together. False if the file sets `independent_links` or `grace`.
     pub assumes_independent_links: bool,
     /// The hardware watchdog of each host, if one is configured. Never set together with
     /// [`OnQuorumLoss::Keep`].
@@ -119,19 +119,19 @@ pub struct Cluster {
     pub sites: Vec<Site>,
     /// Every fence device, in the order of the file.
     pub devices: Vec<Device>,
-    /// The storages that workloads may name.
+    /// The shared storage that workloads can refer to.
     pub storages: Vec<Storage>,
     /// The workloads, sorted by id.
     pub workloads: Vec<Workload>,
-    /// The backups in the order of the file, and then those of `guest_backup`.
+    /// The backups in the order of the file, followed by those generated from `guest_backup`.
     pub backups: Vec<Backup>,
-    /// The table that saves all virtual machines.
+    /// The `[[backup]]` table that covers all virtual machines.
     pub guest_backup: Option<AllGuestsBackup>,
     /// The channels for notifications.
     pub notify_channels: Vec<NotifyChannel>,
     /// When drills may begin.
     pub drills: DrillSettings,
-    /// The plans of the file. [`Cluster::all_plans`] adds the shipped ones.
+    /// The plans (runbooks) in the file. [`Cluster::all_plans`] adds the built-in ones.
     pub plans: Vec<Plan>,
     /// How hosts are updated.
     pub update: UpdateSettings,
@@ -152,8 +152,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Returns an empty placeholder. An engine that was read from a snapshot has this until it is given its
-    /// configuration.
+    /// Returns an empty placeholder. An engine that was restored from a snapshot uses the placeholder until
+    /// it receives the real configuration.
     #[must_use]
     pub fn none() -> Arc<Self> {
         Arc::new(Self {
@@ -294,8 +294,8 @@ pub enum OnQuorumLoss {
 }
 
 impl Cluster {
-    /// Whether network isolation cuts `host` off from clients too, whichever level of its devices does the
-    /// isolating.
+    /// Whether network isolation also cuts `host` off from clients. Any one level of its network devices may
+    /// carry out the isolation, so each level must have a device that blocks clients.
     #[must_use]
     pub fn isolation_blocks_clients(&self, host: HostId) -> bool {
         let network_devices = || self.devices_of(host).filter(|device| device.effect == FenceEffect::Network);

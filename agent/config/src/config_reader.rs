@@ -19,13 +19,13 @@ use crate::schema_check::table_named;
 use crate::secret_detection::without_secrets;
 use crate::setting::{closest_names, format_choices};
 
-/// Clocks whose rates differ by more than this are broken, not drifting.
+/// The upper limit of `drift`. Clocks whose rates differ by more than this are broken.
 const DRIFT_MAX_PPM: u32 = 200_000;
 const MAX_COMMAND_WORDS: usize = 64;
 /// The longest name of a host, device, storage or workload.
-const LABEL_MAX: usize = 64;
+const NAME_MAX: usize = 64;
 
-/// A hint names up to this many choices in a sentence, and more than that in a list.
+/// The maximum number of choices that a hint joins with "or". More choices are shown as a list.
 const MAX_INLINE_CHOICES: usize = 4;
 
 /// A string from the file, with its byte range.
@@ -33,7 +33,7 @@ pub(crate) type SpannedText = Spanned<String>;
 /// An integer from the file, with its byte range.
 pub(crate) type SpannedNumber = Spanned<i64>;
 
-/// The file that is being read, as far as error messages need it.
+/// Validates the values of one file. Holds the file's text and name for error messages.
 #[derive(Clone, Copy)]
 pub(crate) struct ConfigReader<'a> {
     pub(crate) text: &'a str,
@@ -146,7 +146,7 @@ impl ConfigReader<'_> {
     pub(crate) fn read_safe_name(&self, text: &SpannedText, subject: &str) -> Result<String, ConfigError> {
         let name = text.get_ref();
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-        if (1..=LABEL_MAX).contains(&name.len()) && name.bytes().all(is_allowed) {
+        if (1..=NAME_MAX).contains(&name.len()) && name.bytes().all(is_allowed) {
             return Ok(name.clone());
         }
         let message = format!("`{}` is not a valid {subject} name", printable(name));

@@ -1,7 +1,8 @@
 //! A validated configuration together with its source text.
 //!
-//! A recording of the engine stores the configuration as text. A replay parses it again, and can override
-//! settings of `[timing]` to show what would have happened with other values.
+//! A recording of the inputs to the cluster's decision engine stores the configuration as text. A replay
+//! parses it again, and can override settings of `[timing]` to show what would have happened with other
+//! values.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -71,7 +72,7 @@ impl ConfigWithText {
         self.text.to_string()
     }
 
-    /// This configuration with the probes that each host had before version 0.5.0.
+    /// Returns this configuration with the default probes of versions before 0.5.0 added.
     #[must_use]
     pub fn with_legacy_probes(mut self) -> Self {
         Arc::make_mut(&mut self.cluster).add_legacy_probes();
@@ -80,8 +81,7 @@ impl ConfigWithText {
 
     /// Returns this configuration with `overrides` applied. The text is not changed.
     ///
-    /// # Errors
-    /// The resulting time-outs contradict one another (SAFE-10).
+    /// # Errors The resulting timeouts contradict one another (SAFE-10).
     pub fn with_overrides(&self, overrides: &[TimingOverride]) -> Result<Self, ConfigError> {
         let cluster = Cluster::parse_with(&self.text, RECORDED_CONFIG_NAME, overrides)?;
         Ok(Self { text: Arc::clone(&self.text), cluster: Arc::new(cluster) })

@@ -1,11 +1,11 @@
-//! Describes a violated inequality between time-outs (SAFE-10). [`crate::timing_check`] lists the
+//! Describes a violated inequality between timeouts (SAFE-10). [`crate::timing_check`] lists the
 //! inequalities.
 
 use core::fmt;
 
 use palisade_proto::Duration;
 
-/// One inequality between time-outs that does not hold.
+/// One inequality between timeouts that does not hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TimingContradiction {
     left: String,
@@ -59,8 +59,8 @@ impl fmt::Display for BoundComparison {
 pub(crate) struct TimingContradictions(pub(crate) Vec<TimingContradiction>);
 
 impl TimingContradictions {
-    /// Records a contradiction unless `value` and `bound` satisfy `relation`. `left` and `right` name them in
-    /// the message.
+    /// Records a contradiction unless `value` and `bound` satisfy `relation`. `left` and `right` are the
+    /// labels of the two durations in the message.
     pub(crate) fn require(
         &mut self,
         (left, value): (&str, Duration),

@@ -48,8 +48,9 @@ use crate::canonical::CanonicalHasher;
 use crate::error::ConfigError;
 use crate::setting::Setting;
 
-/// A power supply can bridge a short loss of mains power, so an outlet must stay off for a while.
-/// `fence_tasmota` waits this long, and so does an APC PDU when it reboots an outlet.
+/// The default of `min_off_time` for outlets. A power supply can bridge a short loss of mains power, so an
+/// outlet must stay off for a while. `fence_tasmota` waits this long, and so does an APC PDU when it reboots
+/// an outlet.
 const OUTLET_MIN_OFF_TIME: Duration = Duration::secs(5);
 
 /// One device that can fence one host.
@@ -62,35 +63,36 @@ pub struct Device {
     pub target_host: HostId,
     /// Devices of the same level are used together. Lower levels are tried first.
     pub level: u8,
-    /// How long the answer to one command may take.
+    /// How long the device may take to answer one command.
     pub answer_timeout: Duration,
-    /// How long a reading may take while the device keeps its connection open. Zero for kinds that cannot
-    /// tell a slow device from a dead one.
+    /// How long a query of the device's state (a *reading*) may take while the device keeps its connection
+    /// open. Zero for kinds that cannot tell a slow device from a dead one.
     pub slow_reading_timeout: Duration,
     /// How long the device may take to power its host off. Zero for a device that isolates.
     pub power_timeout: Duration,
     /// How long the device must report `off` before the host counts as off. Zero unless the device cuts the
     /// mains.
     pub min_off_time: Duration,
-    /// The most tries of one command within an order, the first included.
+    /// The maximum number of attempts for one command during a fence, including the first attempt.
     pub max_tries: u32,
     /// What the device cuts the host off from. All devices of a level have the same effect.
     pub effect: FenceEffect,
     /// Whether this device's level starts together with the power-off, instead of after an earlier level has
     /// failed.
     pub races_with_power: bool,
-    /// The storages that the host can no longer reach once this device reads off. Empty unless the effect is
-    /// [`FenceEffect::Storage`].
+    /// The storages that the host can no longer reach once this device reports `off`. Empty unless the effect
+    /// is [`FenceEffect::Storage`].
     pub blocked_storages: Vec<String>,
     /// The kind of device, with its address and its login.
     pub kind: DeviceKind,
 }
 
 impl Device {
-    /// Whether the fence of a host should now isolate it. Isolation starts at once if it races with the
-    /// power-off or has the lowest level, and otherwise after the power levels before it have failed.
+    /// Whether it is time to isolate a host that is being fenced. Isolation starts at once if an isolating
+    /// device has `races_with_power`, or has a lower level than the host's power devices. Otherwise, it
+    /// starts after the power devices of all lower levels have failed.
     ///
-    /// `devices` are those of the host. `failed_power_level` is the last power level that has failed.
+    /// `devices` are the host's fence devices. `failed_power_level` is the last power level that has failed.
     #[must_use]
     pub fn is_isolation_due(devices: &[&Self], failed_power_level: Option<u8>) -> bool {
         let (power, isolating): (Vec<&Self>, Vec<&Self>) =
@@ -124,15 +126,15 @@ impl Device {
         }
     }
 
-    /// The value of [`Self::slow_reading_timeout`] for this device among all `devices`.
+    /// Computes [`Self::slow_reading_timeout`], which is shorter if `devices` has a fallback for this device.
     pub(crate) fn slow_reading_timeout_among(&self, devices: &[Self]) -> Duration {
         let Some(slowest_reading) = self.kind.slowest_reading() else { return Duration(0) };
         let is_fallback = |other: &Self| {
             other.target_host == self.target_host && other.level > self.level && !other.races_with_power
         };
         if devices.iter().any(is_fallback) {
-            // SAFE-10: together with the failed command before it, this reading must not delay the next level
-            // by more than `deadline * retries`.
+            // SAFE-10: a failed command and the reading that follows it must together take no longer than
+            // `answer_timeout * max_tries`, because the fallback device has to wait for both.
             return self.answer_timeout.times(u64::from(self.max_tries.saturating_sub(1).max(1)));
         }
         slowest_reading.max(self.answer_timeout)

@@ -89,7 +89,7 @@ impl CanonicalHasher {
         });
     }
 
-    /// Writes the probes whose failure has consequences, unless the file leaves all of them at their
+    /// Writes the probes whose failure has consequences, unless the file leaves all such probes at their
     /// defaults. A host can only compare its own failures with those of its peers if all run the same probes.
     fn write_probes(&mut self, cluster: &Cluster) {
         let policy = |probe: &Probe| probe.digest_policy.unwrap_or(probe.on_failure);
@@ -166,7 +166,7 @@ impl CanonicalHasher {
     }
 
     fn write_device(&mut self, device: &Device) {
-        // The ignored fields are either derived from others, or written by `write_isolation`.
+        // The ignored fields are either derived from other fields, or written by `write_isolation`.
         let Device {
             name,
             target_host,

@@ -1,6 +1,6 @@
 //! Derives two sets of bounds from a configuration: the longest network outages that stop no workload
-//! (PROTOCOL, "Brief disturbances"), and the longest time to recover from a failed host. The simulation
-//! checks that the engine keeps these bounds.
+//! (`witness/proto/PROTOCOL.md`, "Brief disturbances"), and the longest time to recover from a failed host.
+//! The simulation checks that the engine stays within these bounds.
 
 use core::fmt;
 
@@ -16,15 +16,16 @@ use crate::timing::Timing;
 /// The longest disturbances that stop no workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ToleratedOutages {
-    /// For how long one host may be cut off.
+    /// How long one host may be cut off.
     pub one_host_cut_off: Duration,
-    /// For how long all hosts may be cut off. `None` means that there is no limit.
+    /// How long all hosts may be cut off. `None` means that there is no limit.
     pub all_hosts_cut_off: Option<Duration>,
     /// Whether each host has a second link.
     has_second_links: bool,
     /// See [`Cluster::assumes_independent_links`].
     assumes_independent_links: bool,
-    /// How much later a watchdog proves a host off because of this tolerance.
+    /// How long a host without quorum keeps feeding its watchdog. A failover that waits for the watchdog to
+    /// reset the host is delayed by this time.
     watchdog_proof_delay: Duration,
 }
 
@@ -57,8 +58,8 @@ impl fmt::Display for ToleratedOutages {
 pub struct RecoveryTimes {
     /// The time with a working fence device, not counting the time that the device itself needs.
     pub with_power_fence: Duration,
-    /// The time if the fence device fails together with the host. `None` if no watchdog can prove the host
-    /// off.
+    /// The time if the fence device fails together with the host. The other hosts then wait until its
+    /// watchdog must have reset it. `None` if they cannot rely on a watchdog.
     pub with_watchdog_proof: Option<Duration>,
 }
 
@@ -83,13 +84,14 @@ impl Cluster {
             return None;
         }
 
-        // A witness that answers again after a silence delays a fence by `suspect`.
+        // If the witness was silent and has just begun to answer again, a fence waits another
+        // `suspect_after`.
         let witness_delay =
             if has_witness { timing.witness_vote_delay(has_sites).0 + timing.suspect_after.0 } else { 0 };
         // The loss must be noticed, and the votes for the lost host must expire.
         let time_to_quorum =
             timing.suspect_after.0 + timing.voter_lease().0 + timing.heartbeat_interval.0 + witness_delay;
-        // The workload is placed and claimed once the dead host is no longer a voter.
+        // Another host can take over a workload only after the failed host has been removed from the voters.
         let time_to_place = timing.voter_lease().0 + timing.heartbeat_interval.0;
         let total_time = |time_to_proof: u64| {
             let time = Duration(time_to_proof.saturating_add(time_to_quorum + time_to_place));
@@ -116,8 +118,8 @@ impl Cluster {
     #[must_use]
     pub fn outage_tolerance(&self) -> ToleratedOutages {
         let timing = &self.timing;
-        // The last heartbeat may be one interval old when the outage begins, and two more are needed after it
-        // until all hosts hear each other.
+        // The last heartbeat may be one interval old when the outage begins, and after the outage it takes
+        // two more intervals until all hosts hear each other.
         let heartbeat_overhead = timing.heartbeat_interval.times(3).0;
 
         let mut grace_after_last_feed = timing.grace_after_last_feed();
@@ -161,13 +163,14 @@ impl Cluster {
         None
     }
 
-    /// For how long a host without a quorum still feeds its watchdog.
+    /// Returns how long a host without quorum keeps feeding its watchdog.
     #[must_use]
     pub fn watchdog_grace(&self) -> Duration {
         if self.watchdog.is_some() { self.timing.watchdog_grace() } else { Duration(0) }
     }
 
-    /// How long the site that has lost a split keeps its workloads.
+    /// Returns how long the site without quorum keeps its workloads running after the link between the two
+    /// sites has failed.
     #[must_use]
     pub fn losing_site_grace(&self) -> Duration {
         let Timing { fence_delay, suspect_after, quorum_loss_grace, .. } = self.timing;

@@ -54,9 +54,9 @@ pub struct DrillSettings {
     pub hours: TimeWindow,
     /// `None` if only operators start drills.
     pub schedule: Option<DrillSchedule>,
-    /// Whether a drill may take a host away although the cluster could then not afford to lose another.
+    /// Whether a drill may take a host down even if the cluster would then not survive another host failure.
     pub allows_zero_margin: bool,
-    /// The machine outside the cluster on which the clients run, as ssh takes it.
+    /// The SSH destination of a machine outside the cluster, on which the drill's test clients run.
     pub client_machine: Option<String>,
 }
 
@@ -110,7 +110,7 @@ impl DrillSchedule {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DrillKind {
-    /// A host falls silent, and is fenced.
+    /// A host stops sending heartbeats, and is fenced.
     Host,
     /// Each link of a host loses its heartbeats in turn.
     Link,
@@ -126,7 +126,7 @@ impl DrillKind {
     /// Every kind.
     pub const ALL: [Self; 5] = [Self::Host, Self::Link, Self::Workload, Self::Site, Self::SiteCut];
 
-    /// The order that begins such a drill.
+    /// Returns the operator command that starts a drill of this kind.
     #[must_use]
     pub fn order_kind(self) -> OrderKind {
         match self {
@@ -147,7 +147,7 @@ pub struct RecoveryTarget {
     pub max_downtime: Option<Duration>,
     /// The longest period whose writes may be lost (RPO).
     pub max_loss: Option<Duration>,
-    /// Where a drill connects as a client, instead of the workload's `check`.
+    /// The address to which a drill connects as a client. Overrides the address in the workload's `check`.
     pub client_address: Option<SocketAddr>,
     /// A program that acts as the client, and succeeds if the workload works. Never set together with
     /// `client_address`.
@@ -235,7 +235,7 @@ impl ConfigReader<'_> {
         }))
     }
 
-    /// Reads the `target` of a workload whose `max_loss` setting is `max_loss`.
+    /// Reads the `target` of a workload. `max_loss` is the data loss that the workload allows in a failover.
     pub(crate) fn read_recovery_target(
         &self,
         raw: &RawRecoveryTarget,

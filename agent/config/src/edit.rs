@@ -39,7 +39,8 @@ impl<'a> ConfigEditor<'a> {
         Some(Self { text, root: DeTable::parse(text).ok()?.into_inner(), changes: Vec::new() })
     }
 
-    /// Returns the lowest id that no host has or had. If there is none, reuses the id of a removed host.
+    /// Returns the lowest host id that has never been used. If there is none, returns the id of a removed
+    /// host.
     #[must_use]
     pub fn free_host_id(&self) -> Option<u8> {
         let used_ids = self.used_ids("host");
@@ -87,29 +88,28 @@ impl<'a> ConfigEditor<'a> {
     /// Removes hosts, their fence devices, and their names from all lists of hosts. A comment keeps each id
     /// from being used again.
     pub fn remove_hosts(&mut self, names: &[&str]) {
-        let names_removed_host =
+        let is_removed_host =
             |value: Option<&TomlValue<'_>>| text_of(value).is_some_and(|name| names.contains(&name));
 
         let mut changes = Vec::new();
         for (host, span) in
-            self.items_to_remove(self.tables("host"), |host| names_removed_host(field(host, "name")))
+            self.items_to_remove(self.tables("host"), |host| is_removed_host(field(host, "name")))
         {
             let id = field(host, "id").and_then(|id| self.text.get(id.span())).unwrap_or_default();
             let name = text_of(field(host, "name")).unwrap_or_default();
             let comment = format!(
                 "{RETIRED_ID_COMMENT}{id} belonged to host {name}. Do not give this id to another host.\n"
             );
-            // In place of an inline table, a comment would swallow the rest of the line.
+            // An inline table is not replaced by a comment, which would comment out the rest of the line.
             changes.push((span, if self.is_inline(host) { String::new() } else { comment }));
         }
 
-        let mut deletions = self
-            .item_removal_spans(self.tables("device"), |device| names_removed_host(field(device, "fences")));
+        let mut deletions =
+            self.item_removal_spans(self.tables("device"), |device| is_removed_host(field(device, "fences")));
         // A probe that runs on no host is invalid, so it is removed with its last host.
         let loses_all_hosts = |probe: &TomlValue<'_>| {
-            field(probe, "on").is_some_and(|hosts| {
-                list_items(Some(hosts)).iter().all(|host| names_removed_host(Some(host)))
-            })
+            field(probe, "on")
+                .is_some_and(|hosts| list_items(Some(hosts)).iter().all(|host| is_removed_host(Some(host))))
         };
         deletions.extend(self.item_removal_spans(self.tables("probe"), loses_all_hosts));
 
@@ -117,8 +117,7 @@ impl<'a> ConfigEditor<'a> {
         let remaining_probes = self.tables("probe").iter().filter(|probe| !loses_all_hosts(probe));
         let probe_hosts = remaining_probes.map(|probe| field(probe, "on"));
         for hosts in workload_hosts.chain(probe_hosts) {
-            deletions
-                .extend(self.item_removal_spans(list_items(hosts), |host| names_removed_host(Some(host))));
+            deletions.extend(self.item_removal_spans(list_items(hosts), |host| is_removed_host(Some(host))));
         }
 
         changes.extend(deletions.into_iter().map(|span| (span, String::new())));
@@ -223,7 +222,7 @@ impl<'a> ConfigEditor<'a> {
         self.changes.push(change);
     }
 
-    /// The new text.
+    /// Returns the text with all changes applied.
     #[must_use]
     pub fn edited_text(&self) -> String {
         self.apply_changes(0..self.text.len())

@@ -52,7 +52,7 @@ impl ConfigError {
         &self.0.help
     }
 
-    /// The time-outs that contradict one another (SAFE-10), if that is what is wrong.
+    /// The timeouts that contradict one another (SAFE-10), if that is what is wrong.
     #[must_use]
     pub fn contradictions(&self) -> &[TimingContradiction] {
         &self.0.contradictions

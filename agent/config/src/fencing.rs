@@ -7,10 +7,11 @@ use crate::config_reader::{ConfigReader, SpannedNumber, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::setting::{Setting, SettingsTable};
 
-/// Longer than a multipath failover, the restart of a switch and the lease of NFS 4, all of which end without
-/// intervention.
+/// The default of `storage_timeout`. It outlasts the interruptions that end by themselves: a multipath
+/// failover, the restart of a switch, and the expiry of an NFSv4 lease.
 const DEFAULT_STORAGE_TIMEOUT: Duration = Duration::secs(180);
-/// The other hosts need this long to notice that they have lost the storage too.
+/// The lower limit of `storage_timeout`. If the storage fails for all hosts, the others need this long to
+/// notice that a failover would not help.
 const MIN_STORAGE_TIMEOUT: Duration = Duration::secs(20);
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
@@ -43,10 +44,10 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FencingSettings {
-    /// The most automatic fences within [`Self::budget_window`] (SAFE-8); at least 1, half of the hosts by
-    /// default.
+    /// The maximum number of automatic fences within [`Self::budget_window`] (SAFE-8); at least 1, half of
+    /// the hosts by default.
     pub budget: u32,
-    /// The window in which the budget counts.
+    /// The period to which `budget` applies.
     pub budget_window: Duration,
     /// Whether a host is powered on again after it is confirmed off.
     pub after_off: PowerAfterFence,
@@ -55,9 +56,9 @@ pub struct FencingSettings {
     /// After this many fences within [`Self::quarantine_window`], a host stays out until an operator lets it
     /// return (SAFE-8). Zero disables the quarantine.
     pub quarantine_after: u32,
-    /// The window in which the fences of one host count.
+    /// The period to which `quarantine_after` applies.
     pub quarantine_window: Duration,
-    /// Whether hosts that are off because of a power failure are powered on after it.
+    /// Whether hosts that are off because of a power failure are powered on when the power returns.
     pub powers_on_after_outage: bool,
     /// Whether the devices that switch the power of a host can be reached only from its own site.
     pub power_devices_site_local: bool,

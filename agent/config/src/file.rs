@@ -2,7 +2,8 @@
 //!
 //! Parsing has two stages. The first deserialises the TOML into `Raw…` types, which keep the location of each
 //! value. The second passes each table to its own module for validation, in an order in which a table refers
-//! only to tables that have been read. Only the first error is reported, so that order is visible to users.
+//! only to tables that have been read. Only the first error is reported, so the order determines which error
+//! the user sees.
 
 use core::cell::RefCell;
 
@@ -97,7 +98,7 @@ struct RawDocument<'t> {
     tables: RawConfigFile,
     devices: Vec<RawDevice<'t>>,
     probes: Vec<RawProbe<'t>>,
-    /// The `check` of each workload, which is already validated.
+    /// The validated `check` of each workload.
     checks: Vec<Option<Probe>>,
     /// The parts of each workload.
     parts: Vec<Vec<RawPart<'t>>>,
@@ -106,13 +107,12 @@ struct RawDocument<'t> {
 impl Cluster {
     /// Parses and validates a configuration. `file_name` is used in error messages.
     ///
-    /// # Errors
-    /// The first mistake found. Contradictions between time-outs are all reported together (SAFE-10).
+    /// # Errors The first mistake found. Contradictions between timeouts are all reported together (SAFE-10).
     pub fn parse(text: &str, file_name: &str) -> Result<Self, ConfigError> {
         Self::parse_with(text, file_name, &[])
     }
 
-    /// Like [`Self::parse`], but applies `overrides` before the time-outs are checked against one another.
+    /// Like [`Self::parse`], but applies `overrides` before the timeouts are checked against one another.
     pub(crate) fn parse_with(
         text: &str,
         file_name: &str,
@@ -121,8 +121,8 @@ impl Cluster {
         let deferred_errors = &RefCell::default();
         let reader = ConfigReader { text, file_name, sibling_settings: &[], deferred_errors };
         Self::read(reader, overrides).map_err(|error| {
-            // A line that is only tolerated may have been misread, and so have caused this error. The
-            // deferred error for that line then says better what the user has to correct.
+            // If the same line also has a deferred (non-fatal) error, that mistake has probably caused this
+            // error. Report the deferred error instead, because it describes the cause.
             let line_of = |error: &ConfigError| error.line_column().map(|(line, _)| line);
             let Some(line) = line_of(&error) else { return error };
             deferred_errors
@@ -178,13 +178,13 @@ impl Cluster {
         let health = reader.read_health(&raw.health)?;
         let workloads = reader.read_workloads(&raw.workload, &raw_parts, checks, &hosts, &storages)?;
         let workloads = reader.apply_site_settings(&raw.workload, &raw_parts, workloads, &sites)?;
-        reader.refuse_taken_addresses(&raw_parts, &hosts, &devices)?;
+        reader.reject_taken_addresses(&raw_parts, &hosts, &devices)?;
         let (backups, guest_backup) = reader.read_backups(&raw.backup, &workloads)?;
         let channels = reader.read_channels(&raw.notify)?;
-        let has_channel = channels.iter().any(|channel| channel.events.contains(&NotifyEvent::Plan));
+        let has_plan_channel = channels.iter().any(|channel| channel.events.contains(&NotifyEvent::Plan));
         let plans = reader.read_plans(
             &raw.plan,
-            &PlanContext { hosts: &hosts, workloads: &workloads, backups: &backups, has_channel },
+            &PlanContext { hosts: &hosts, workloads: &workloads, backups: &backups, has_plan_channel },
         )?;
         let reminders = reader.read_reminders(&raw.reminders)?;
 
@@ -233,7 +233,7 @@ impl Cluster {
         ]
         .concat();
 
-        // SAFE-10: a configuration whose time-outs contradict one another does not load, so no agent can run
+        // SAFE-10: a configuration whose timeouts contradict one another does not load, so no agent can run
         // with it.
         let contradictions = find_contradictions(&timing, watchdog.as_ref(), witness.is_some(), &devices);
         if !contradictions.is_empty() {

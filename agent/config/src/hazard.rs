@@ -49,7 +49,8 @@ impl ConfigHazard {
 }
 
 impl ConfigReader<'_> {
-    /// SAFE-10: time-outs with which a healthy host loses its workloads or its power.
+    /// SAFE-10: returns a hazard for each timeout that could stop the workloads of a healthy host, or get the
+    /// host fenced.
     pub(crate) fn timing_hazards(
         &self,
         risks: Vec<TimingRisk>,
@@ -63,7 +64,7 @@ impl ConfigReader<'_> {
         risks.into_iter().map(hazard).collect()
     }
 
-    /// Settings whose effect differs from their obvious meaning.
+    /// Finds settings whose effect differs from their obvious meaning.
     pub(crate) fn misleading_setting_hazards(
         &self,
         raw_hosts: &[Spanned<RawHost>],
@@ -90,8 +91,8 @@ impl ConfigReader<'_> {
         hazards
     }
 
-    /// SAFE-4: finds devices whose UUID belongs to another host than the one that they fence. This happens
-    /// when a `[[device]]` is copied and its `fences` is not updated.
+    /// SAFE-4: finds devices whose UUID does not belong to the host that they fence, but to another one. This
+    /// happens when a `[[device]]` is copied and its `fences` is not updated.
     pub(crate) fn wrong_host_hazards(
         &self,
         raw: &[RawDevice<'_>],
@@ -127,7 +128,7 @@ impl ConfigReader<'_> {
         hazards
     }
 
-    /// Parts that would take an address from a host or a fence device.
+    /// Finds workload parts whose IP address already belongs to a host or a fence device.
     pub(crate) fn taken_address_hazards(
         &self,
         raw: &[Spanned<RawWorkload>],

@@ -127,15 +127,16 @@ impl Default for HealthSettings {
 pub struct HostCheckSettings {
     /// Whether workloads leave a host that is about to fail.
     pub drains_failing_host: bool,
-    /// Whether a host without a local interface to its BMC uses its fence device.
+    /// Whether a host without a local BMC interface reads its sensors over the network, using the settings of
+    /// its fence device.
     pub uses_remote_bmc: bool,
-    /// The interval of the checks of capacity.
+    /// The interval between capacity checks.
     pub capacity_interval: Duration,
-    /// The interval of the other checks.
+    /// The interval between all other checks.
     pub interval: Duration,
     /// How many bad readings in a row confirm a problem.
     pub failure_threshold: u32,
-    /// How many good readings in a row clear it.
+    /// How many good readings in a row clear a problem.
     pub recovery_threshold: u32,
 }
 

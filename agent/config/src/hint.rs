@@ -13,13 +13,15 @@ use crate::reference::tables_with_setting;
 use crate::schema_check::{settings_of, table_named};
 use crate::setting::{Setting, closest_names, format_choices};
 
-/// A key that exists in more tables than this does not reveal which table was meant.
+/// The maximum number of tables that a hint suggests for a misplaced key. With more candidates, the
+/// suggestion would not help.
 const MAX_CANDIDATE_TABLES: usize = 2;
 
 /// Hints for the keys that other programs use. The closest spelling would mislead here: `restart` is close to
 /// `restore`.
 ///
-/// Each entry has a setting that identifies the table by being valid in it, the foreign keys, and the hint.
+/// Each entry is `(marker, foreign keys, hint)`. It applies only to tables in which the setting `marker` is
+/// valid.
 const FOREIGN_KEYS: [(&str, &[&str], &str); 19] = [
     ("undrain", &["restart", "reload"], "write two steps, `stop` and then `start`"),
     ("undrain", &["reboot"], "write three steps: `drain`, a `run` that reboots the host, and `undrain`"),
@@ -46,7 +48,8 @@ const FOREIGN_KEYS: [(&str, &[&str], &str); 19] = [
     ("tcp", &["address", "port"], "write `tcp`, with an address and its port"),
 ];
 
-/// Examples for nested durations that have none in the reference, by the suffix of their key.
+/// Example values for durations in nested tables, if the settings reference has none. Each applies to the
+/// keys with the given suffix.
 const FALLBACK_EXAMPLES: [(&str, &str); 3] =
     [("full_every", "\"7d\""), ("every", "\"1min\""), ("timeout", "\"5min\"")];
 
@@ -64,7 +67,8 @@ impl Section<'_> {
     /// Says where in this section `key` belongs, if it was written in the nested table whose keys are
     /// `nested_keys`.
     fn move_hint(&self, key: &str, nested_keys: &[&str]) -> Option<String> {
-        // Parts are left out: a part is a separate service, and not a setting in the wrong braces.
+        // Skip the keys that declare a part of a workload, such as `systemd`. Such a key stands for a
+        // separate service, so it is unlikely to be a misplaced setting.
         let mut settings =
             self.settings.iter().filter(|setting| KINDS.iter().all(|kind| kind.name != setting.name));
         if settings.clone().any(|setting| setting.name == key) {
@@ -86,7 +90,7 @@ impl<'t> ConfigReader<'t> {
         let valid_names: Vec<&str> = valid.iter().map(|setting| setting.name).collect();
         let similar = closest_names(key, valid_names.iter().copied());
 
-        // The nested tables that have this key. Those that the user has written are the likelier ones.
+        // The nested tables that have this key. Prefer the tables that are already in the file.
         let mut parents: Vec<&str> = valid
             .iter()
             .filter(|setting| inner_keys(setting).any(|inner| inner == key))
@@ -156,7 +160,8 @@ impl<'t> ConfigReader<'t> {
         section.settings.into_iter().find(|setting| Some(setting.name) == section.enclosing_key)
     }
 
-    /// Returns the reference's example, without quotes, for the string that starts at the byte `offset`.
+    /// Returns the example from the settings reference, without quotes, for the string that starts at the
+    /// byte `offset`.
     pub(crate) fn example_at(&self, offset: usize) -> Option<&'static str> {
         let before = self.text.get(..offset)?.trim_end().strip_suffix('=')?.trim_end();
         let key = before.rsplit(|char| !is_key_char(char)).next()?;

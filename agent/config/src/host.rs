@@ -12,11 +12,11 @@ use crate::error::ConfigError;
 use crate::machine::MachineId;
 use crate::setting::{Setting, SettingsTable};
 
-/// The most links of one host.
+/// The maximum number of network links of one host.
 pub(crate) const LINKS_MAX: usize = 4;
-/// The least memory that is worth counting.
+/// The lower limit of the setting `memory`.
 const MEMORY_MIN: u64 = 1024 * 1024;
-/// 64 TiB, which is more than any server has.
+/// The upper limit of the setting `memory`: 64 TiB, which is more than any server has.
 const MEMORY_MAX: u64 = 64 << 40;
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
@@ -54,7 +54,7 @@ pub struct Host {
     pub link_addresses: Vec<SocketAddr>,
     /// The address for live migrations and for replicating the disks of guests.
     pub replication_address: Option<IpAddr>,
-    /// The memory for workloads, in bytes. `None`: it is not counted.
+    /// The memory for workloads, in bytes. With `None`, memory is not taken into account.
     pub workload_memory_bytes: Option<u64>,
     /// The name of the host's site, if the cluster has sites.
     pub site: Option<String>,
@@ -181,7 +181,7 @@ impl ConfigReader<'_> {
         }
     }
 
-    /// The memory that a host has for workloads, or that a workload needs, in bytes.
+    /// Reads the amount of memory that a host has for workloads, or that a workload needs, in bytes.
     pub(crate) fn read_memory_size(&self, text: Option<&SpannedText>) -> Result<Option<u64>, ConfigError> {
         text.map(|text| self.read_size(text, MEMORY_MIN..=MEMORY_MAX)).transpose()
     }

@@ -1,7 +1,7 @@
 //! Finds settings that are each valid, but cannot do what they were written for.
 //!
-//! Earlier releases accepted such settings, and they endanger no other workload, so `palisade check config`
-//! only prints a warning.
+//! Earlier releases accepted such settings, and they do not affect the rest of the cluster, so
+//! `palisade check config` only prints a warning.
 
 use crate::backup::{Backup, BackupTool};
 use crate::cluster::Cluster;
@@ -197,11 +197,11 @@ fn exclude_problem(backup: &Backup) -> Option<String> {
 /// Detects two repositories that are the same location, or of which one is inside the other.
 fn repository_overlap_problem(backup: &Backup) -> Option<String> {
     let [first, second] = backup.repositories.as_slice() else { return None };
-    let is_same = match first.local_directory().zip(second.local_directory()) {
+    let overlaps = match first.local_directory().zip(second.local_directory()) {
         Some((one, other)) => one.starts_with(other) || other.starts_with(one),
         None => first.location.trim_end_matches('/') == second.location.trim_end_matches('/'),
     };
-    if !is_same {
+    if !overlaps {
         return None;
     }
     Some(
@@ -241,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ineffective_setting_gets_a_warning_and_its_correction_does_not() {
+    fn only_ineffective_settings_get_a_warning() {
         let host = |id: u8| {
             format!(
                 "[[host]]\nid = {id}\nname = 'h{id}'\nmachine = '4c4c4544-0051-3510-8052-b4c04f4d313{id}'\nlinks = ['10.0.0.{id}:1']\n"

@@ -1,5 +1,5 @@
-//! Decides whether the isolation of a host frees a workload, so that another host may start it (PROTOCOL,
-//! "Isolation").
+//! Decides whether another host may start a workload once its current host has been isolated, that is, cut
+//! off from its storage or network (`witness/proto/PROTOCOL.md`, "Isolation").
 //!
 //! The engine and the warnings of `palisade check config` both use this rule, so they cannot disagree.
 
@@ -18,17 +18,18 @@ enum IsolationObstacle<'a> {
     NoDevice,
     /// The isolated host still has its replica, and may go on writing to it.
     ReplicatedData,
-    /// The workload's `proofs` lack this kind of isolation.
+    /// The workload does not accept this kind of isolation in its setting `proofs`.
     ProofNotAccepted(FenceEffect),
-    /// Only hosts or routers block the host, so it still answers clients at the workload's address.
+    /// The host is blocked only by firewalls or routes on other machines, so clients can still reach it at
+    /// the workload's address.
     ClientsReachHost,
-    /// The devices of one level leave this storage open.
+    /// At least one level of isolating devices does not block this storage.
     StorageNotBlocked(&'a str),
 }
 
 impl Cluster {
-    /// Whether another host may start the workload once `host` is isolated, whichever level of its devices
-    /// has proven that.
+    /// Whether another host may start the workload once `host` is isolated, regardless of which level of its
+    /// fence devices has isolated it.
     #[must_use]
     pub fn isolation_allows_failover(&self, host: HostId, workload: &Workload) -> bool {
         self.isolation_obstacle(host, workload).is_none()
@@ -47,7 +48,7 @@ impl Cluster {
         {
             return Some(IsolationObstacle::StorageNotBlocked(storage));
         }
-        // SAFE-1: a host that only other hosts or routers block still answers clients.
+        // SAFE-1: firewalls or routes on other machines do not stop the host from answering clients.
         if device.effect == FenceEffect::Network
             && workload.has_address()
             && !self.isolation_blocks_clients(host)
@@ -77,8 +78,8 @@ impl Cluster {
 
     /// Warns if the workload stays stopped although its host can be isolated.
     ///
-    /// A host with only a BMC gets no warning, and neither does a cluster whose watchdogs free every
-    /// workload.
+    /// A host with only a BMC gets no warning, and neither does a cluster in which a watchdog reset allows
+    /// every workload to fail over.
     pub(crate) fn isolation_warning(&self, workload: &Workload) -> Option<String> {
         let has_watchdog_proof = self.watchdog.as_ref().is_some_and(|watchdog| watchdog.runs_while_frozen);
         if has_watchdog_proof || workload.hosts.len() < 2 {
@@ -105,7 +106,8 @@ impl Cluster {
         None
     }
 
-    /// Whether a device blocks some of the workload's storage, and the owner has not ruled that proof out.
+    /// Whether a device blocks some of the workload's storage, and the workload's `proofs` setting does not
+    /// rule out storage fencing.
     fn expects_storage_fencing(&self, host: HostId, workload: &Workload) -> bool {
         let is_declined =
             workload.has_explicit_isolation && !workload.accepted_isolation.contains(&FenceEffect::Storage);
@@ -117,8 +119,8 @@ impl Cluster {
 }
 
 impl IsolationObstacle<'_> {
-    /// The cause and its remedy. `None` for a host without an isolating device, which has a warning of its
-    /// own if it needs one.
+    /// Returns a message that explains the obstacle and how to remove it. Returns `None` for a host without
+    /// an isolating device, which has a warning of its own if it needs one.
     fn advice(self, workload: &Workload) -> Option<String> {
         let advice = match self {
             Self::NoDevice | Self::ProofNotAccepted(FenceEffect::Power) => return None,

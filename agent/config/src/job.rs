@@ -3,7 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A run counts as stalled after this long without progress. A server that merely restarts is back sooner.
+/// A run counts as stalled after this long without progress. The time is long enough for a backup server to
+/// restart.
 const STALLED_MS: u64 = 15 * 60_000;
 
 /// The status of a job on one host.
@@ -32,7 +33,7 @@ pub struct JobStatus {
     pub warning: Option<String>,
     /// The kind of the failure or warning.
     pub cause: Option<JobFailureCause>,
-    /// The result of the last run in words.
+    /// A human-readable summary of the last run.
     pub result: Option<String>,
     /// The measurements of the last restore test that passed.
     #[serde(rename = "proof")]
@@ -49,7 +50,7 @@ pub struct JobProgress {
     pub done_bytes: u64,
     /// The number of bytes to process, or zero if it is unknown.
     pub total_bytes: u64,
-    /// For how long `done_bytes` has not changed. Absent in a step that counts no bytes.
+    /// The time since `done_bytes` last changed. Absent in a step that counts no bytes.
     pub unchanged_ms: Option<u64>,
 }
 
@@ -60,7 +61,7 @@ pub struct PassedRestoreTest {
     /// When the test began, in milliseconds since the Unix epoch.
     #[serde(rename = "time_ms")]
     pub started_unix_ms: u64,
-    /// The backup, as the tool names it.
+    /// The backup tool's identifier for the restored backup.
     pub snapshot: String,
     /// The age of the restored data, which is how much a real restore would have lost.
     #[serde(rename = "loss_ms")]
@@ -75,7 +76,7 @@ pub struct PassedRestoreTest {
 pub enum JobFailureCause {
     /// The repository does not answer.
     Unreachable,
-    /// A disk has no room.
+    /// A disk is full.
     Full,
     /// The password does not open the repository.
     #[serde(rename = "password")]

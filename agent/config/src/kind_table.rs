@@ -1,7 +1,7 @@
 //! Splits `[[device]]` and `[[probe]]` tables, whose valid settings depend on their `kind`.
 //!
-//! The settings that all kinds share are deserialised at once. The others stay as TOML until the kind is
-//! known.
+//! The settings that all kinds share are deserialised at once. The remaining settings stay as TOML until the
+//! kind is known.
 
 use core::ops::Range;
 

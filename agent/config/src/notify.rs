@@ -20,7 +20,7 @@ pub use mail::{Mail, SmtpRelay};
 use webhook::RawWebhook;
 pub use webhook::{MaybeSecret, TemplatePiece, Webhook, WebhookFormat, is_webhook_url};
 
-/// SAFE-12: the number of channels is limited, because the hosts store the last response of each.
+/// SAFE-12: the number of channels is limited, because the hosts store the last response from each channel.
 const CHANNELS_MAX: usize = 8;
 const DEFAULT_REPEAT_INTERVAL: Duration = Duration::secs(15 * 60);
 const DEFAULT_PING_INTERVAL: Duration = Duration::secs(60);
@@ -94,14 +94,14 @@ pub enum NotifyEvent {
     /// A workload is down, or a host has no quorum.
     #[serde(rename = "down")]
     WorkloadOrQuorumDown,
-    /// A host was lost, and is confirmed off.
+    /// A host has failed, and is confirmed to be off.
     #[serde(rename = "lost")]
     HostLost,
     /// Any other problem.
     Alarm,
     /// A drill is announced, or has ended.
     Drill,
-    /// A plan has a message or a question.
+    /// A running plan (runbook) has a message or a question for the operator.
     Plan,
 }
 
@@ -217,14 +217,14 @@ impl ConfigReader<'_> {
         Ok(NotifyChannel { transport: self.read_notify_transport(raw)?, name, events, repeat_interval })
     }
 
-    /// Rejects settings that belong to another transport than the channel's.
+    /// Rejects settings that do not apply to the channel's transport.
     fn check_settings_fit_transport(&self, raw: &RawChannel) -> Result<(), ConfigError> {
         let is_mail = raw.mail.is_some();
         let is_relayed = raw.smtp.is_some();
         let is_webhook = raw.webhook.is_some();
         let is_request = is_webhook || raw.ping.is_some();
         let span_of = |text: &Option<SpannedText>| text.as_ref().map(Spanned::span);
-        for (name, span, is_used, needs) in [
+        for (name, span, is_applicable, needs) in [
             ("from", span_of(&raw.from), is_mail, "`mail`"),
             ("smtp", span_of(&raw.smtp), is_mail, "`mail`"),
             ("username", span_of(&raw.username), is_relayed, "`smtp`"),
@@ -237,7 +237,7 @@ impl ConfigReader<'_> {
             ("ca", span_of(&raw.ca), is_request || is_relayed, "`webhook`, `ping` or `smtp`"),
         ] {
             if let Some(span) = span
-                && !is_used
+                && !is_applicable
             {
                 let error = self.error(span, format!("`{name}` needs {needs}"), format!("remove `{name}`"));
                 return Err(error.without_excerpt());
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn required_files_include_those_of_a_channel() {
+    fn required_files_include_channel_secrets_and_certificates() {
         for (settings, expected) in [
             (
                 "mail = ['root']; from = 'a@b'; smtp = 'SMTPS://relay/'; username = 'me'; password = { file = '/p' }; ca = '/c'",

@@ -10,7 +10,7 @@ use crate::config_reader::{ConfigReader, SeenValues, SpannedText};
 use crate::error::ConfigError;
 use crate::setting::{Setting, SettingsTable};
 
-/// The most operators.
+/// The maximum number of operators.
 pub(crate) const OPERATORS_MAX: usize = 64;
 /// The start of an encoded key: the algorithm's name with its length, and the length of the key (RFC 8709,
 /// section 4).

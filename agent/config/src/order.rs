@@ -23,7 +23,7 @@ pub struct Declaration {
     pub path: &'static str,
     /// The text for the audit log, in which `{}` stands for the subject.
     pub journal_template: &'static str,
-    /// The most remote way in which the order can be given.
+    /// The channels through which the order can be given.
     pub access: OrderAccess,
     /// Whether the operator has to say how long the order lasts.
     pub has_duration: bool,
@@ -34,7 +34,8 @@ pub struct Declaration {
     pub subject: OrderSubject,
 }
 
-/// The ways to give an order, from local to remote. An order that allows one way also allows those before it.
+/// The channels through which an order can be given, from local to remote. Each variant also includes the
+/// channels before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OrderAccess {
     /// By root on a host.
@@ -60,10 +61,10 @@ pub enum OrderSubject {
     ForJobsService(SubjectKind),
 }
 
-/// The kind of object that an order names.
+/// The kind of object that an order applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SubjectKind {
-    /// The order names no object.
+    /// The order has no subject.
     Nothing,
     /// A host.
     Host,
@@ -78,7 +79,7 @@ pub enum SubjectKind {
 }
 
 impl Declaration {
-    /// Returns the kind of object that this order names.
+    /// Returns the kind of object that this order applies to.
     #[must_use]
     pub fn subject_kind(&self) -> SubjectKind {
         match self.subject {
@@ -173,7 +174,7 @@ orders! {
         ..defaults(OrderSubject::Host(|host, OrderArguments { reason, ordered_by, .. }| OrderRequest::Unfence { host, reason, ordered_by }))
     }
     /// Confirm that a host is off, which the operator has checked. Not available through the broker, because
-    /// the signed statement quotes what a host of the cluster knows.
+    /// the operator's statement includes details that must be fetched from a host of the cluster.
     Confirm {
         name: "confirm",
         path: "/v1/confirm",
@@ -291,7 +292,7 @@ orders! {
         journal_template: "acknowledge the notifications",
         ..defaults(OrderSubject::ForJobsService(SubjectKind::Nothing))
     }
-    /// Have a host fall silent and be fenced, as a drill.
+    /// Make a host stop sending heartbeats so that it is fenced, as a drill.
     DrillHost {
         name: "drill-host",
         path: "/v1/drill/host",
@@ -299,7 +300,7 @@ orders! {
         warning: Some("This drill silences host `{}`, and the cluster powers it off and on again. Its workloads are killed, and start elsewhere."),
         ..defaults(OrderSubject::ForJobsService(SubjectKind::Host))
     }
-    /// Have each link of a host lose its heartbeats in turn, as a drill.
+    /// Drop the heartbeats on each link of a host in turn, as a drill.
     DrillLink {
         name: "drill-link",
         path: "/v1/drill/link",
@@ -328,7 +329,8 @@ orders! {
         journal_template: "run plan {}",
         ..defaults(OrderSubject::ForJobsService(SubjectKind::Plan))
     }
-    /// Let a waiting plan go on after its step: the answer is yes, or the step is skipped.
+    /// Continue a waiting plan with its next step. This answers a question with yes, or skips the current
+    /// step.
     PlanNext {
         name: "plan-next",
         path: "/v1/plan/next",
@@ -342,14 +344,14 @@ orders! {
         journal_template: "repeat the step of plan {}",
         ..defaults(OrderSubject::ForJobsService(SubjectKind::Plan))
     }
-    /// Let a waiting plan take its steps back.
+    /// Roll back the steps of a waiting plan.
     PlanUndo {
         name: "plan-undo",
         path: "/v1/plan/undo",
         journal_template: "undo plan {}",
         ..defaults(OrderSubject::ForJobsService(SubjectKind::Plan))
     }
-    /// End a plan where it is.
+    /// Abort a plan without rolling it back.
     PlanStop {
         name: "plan-stop",
         path: "/v1/plan/stop",
@@ -366,7 +368,7 @@ orders! {
         has_duration: true,
         ..defaults(OrderSubject::Host(|host, OrderArguments { duration, reason, ordered_by, .. }| OrderRequest::ExemptFromFenceBudget { host, duration, reason, ordered_by }))
     }
-    /// End that exemption.
+    /// End a host's exemption from the fence budget.
     EndExempt {
         name: "drill-exempt-off",
         path: "/v1/drill/exempt-off",
@@ -390,7 +392,8 @@ orders! {
         journal_template: "move the workloads away from site {}",
         ..defaults(OrderSubject::Site(|site, OrderArguments { reason, ordered_by, .. }| OrderRequest::SetSiteDrain { site, drain: true, reason, ordered_by }))
     }
-    /// Let the hosts of a site run workloads again. `palisade site back` then moves the workloads home.
+    /// Let the hosts of a site run workloads again. `palisade site back` then moves the workloads back to
+    /// that site.
     SiteBack {
         name: "site-back",
         path: "/v1/site/back",
@@ -422,7 +425,7 @@ orders! {
         access: OrderAccess::Root,
         ..defaults(OrderSubject::Workload(|workload, arguments| ReplicaTask::Checkpoint.into_request(workload, arguments)))
     }
-    /// Have the primary go on without a standby that is about to restart.
+    /// Make the primary stop waiting for a standby that is about to restart.
     #[serde(rename = "release_copy")] ReleaseReplica {
         name: "copy-release",
         path: "/v1/copy/release",
@@ -547,7 +550,7 @@ impl OrderKind {
         )
     }
 
-    /// Whether the role `drill` may give this order.
+    /// Whether this order starts or stops a drill. The web UI's role `drill` may give these orders.
     #[must_use]
     pub fn is_drill(self) -> bool {
         matches!(
@@ -573,7 +576,7 @@ impl OrderKind {
         }
     }
 
-    /// Returns the orders that can be given by way of `access`, with their names.
+    /// Returns the orders that can be given through the channel `access`, with their names.
     #[must_use]
     pub fn available_from(access: OrderAccess) -> Vec<(&'static str, Self)> {
         Self::ALL.iter().filter(|kind| kind.access >= access).map(|kind| (kind.name, *kind)).collect()

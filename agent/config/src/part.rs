@@ -39,9 +39,9 @@ pub(crate) use raw::{PARTS_KEY, RawPart};
 pub struct Part {
     /// The kind of part, with its settings.
     pub kind: PartKind,
-    /// How long a start may take. With `None`, the time-out of the systemd unit or resource agent applies.
+    /// How long a start may take. With `None`, the timeout of the systemd unit or resource agent applies.
     pub start_timeout: Option<Duration>,
-    /// How long a graceful stop may take. With `None`, the time-out of the systemd unit or resource agent
+    /// How long a graceful stop may take. With `None`, the timeout of the systemd unit or resource agent
     /// applies.
     pub stop_timeout: Option<Duration>,
     /// Whether `stop_timeout` is written in the file.
@@ -55,13 +55,13 @@ pub struct Part {
 /// Tells an administrator how to find and stop an instance of a part that was started without the agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HandOverInstructions {
-    /// A description for people.
+    /// A human-readable description of the part.
     pub description: String,
     /// The command that shows whether the part runs.
     pub status_command: Vec<String>,
-    /// A line that this program prints if the part runs.
+    /// A line that `status_command` prints if the part runs.
     pub running_output: String,
-    /// A file that exists while the part runs, for a program that fails without its daemon.
+    /// A file that exists whenever the part runs. Set if `status_command` fails while its daemon is stopped.
     pub running_file: Option<String>,
     /// The shell command that stops the part permanently.
     pub stop_command: String,
@@ -77,7 +77,7 @@ pub(crate) trait PartDefinition: Sized {
     const EXAMPLE: &'static str;
     /// A description for the reference of the settings.
     const DESCRIPTION: &'static str;
-    /// The default start and stop time-outs. With `None`, the part's own time-out applies.
+    /// The default start and stop timeouts. With `None`, the part's own timeout applies.
     const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [Some(Duration::secs(30)), Some(Duration::secs(60))];
 
     /// The table before validation.
@@ -85,7 +85,7 @@ pub(crate) trait PartDefinition: Sized {
 
     fn from_raw(raw: &Self::Raw, reader: &ConfigReader<'_>) -> Result<Self, ConfigError>;
 
-    /// SAFE-1: the resources that no other workload may start too.
+    /// SAFE-1: returns the resources that this part must not share with another workload.
     fn exclusive_resources(raw: &Self::Raw) -> ExclusiveResources;
 
     /// The name that distinguishes this part from others of its kind in messages. Empty if it has none.
@@ -108,7 +108,8 @@ pub(crate) trait PartDefinition: Sized {
         false
     }
 
-    /// Returns `None` if only the part's own programs can tell whether it runs.
+    /// Returns how to find and stop an instance that was started without the agent, or `None` if only the
+    /// part's own programs can tell whether it runs.
     fn hand_over_instructions(&self) -> Option<HandOverInstructions> {
         None
     }
@@ -183,7 +184,8 @@ macro_rules! kinds {
                 match self { $( Self::$kind(part) => part.is_replicated(), )+ }
             }
 
-            /// Returns `None` if only the part's own programs can tell whether it runs.
+            /// Returns how to find and stop an instance that was started without the agent, or `None` if only
+            /// the part's own programs can tell whether it runs.
             #[must_use]
             pub fn hand_over_instructions(&self) -> Option<HandOverInstructions> {
                 match self { $( Self::$kind(part) => part.hand_over_instructions(), )+ }

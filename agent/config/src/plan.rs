@@ -1,5 +1,5 @@
 //! Reads the `[[plan]]` tables. A plan is a runbook: a list of steps that the cluster executes, for work that
-//! needs more than one order.
+//! needs more than one operator command.
 //!
 //! [`step`] has the kinds of steps, and [`shipped`] the built-in plans of every cluster.
 
@@ -23,12 +23,12 @@ pub use step::{PlanStep, ProgramStep};
 pub use update::{UpdateStep, update_plan_name};
 pub use upgrade::UpgradeStep;
 
-/// SAFE-12: the number of plans is limited, because each host stores the last run of each.
+/// SAFE-12: the number of plans is limited, because each host stores the last run of each plan.
 pub(crate) const PLANS_MAX: usize = 64;
 /// The maximum number of steps in a plan.
 pub(crate) const STEPS_MAX: usize = 100;
 
-/// The shipped plan that shuts the hosts down.
+/// The name of the built-in plan that shuts the hosts down.
 pub const POWER_DOWN_PLAN: &str = "power-down";
 /// The job that checks whether the plans could run.
 pub const CHECK_PLANS_JOB: &str = "check-plans";
@@ -66,7 +66,8 @@ impl Plan {
 }
 
 impl Cluster {
-    /// Returns the plans in the file, followed by the shipped plans that none of them replaces.
+    /// Returns the plans in the file, followed by the built-in plans. A plan in the file replaces the
+    /// built-in plan with the same name.
     #[must_use]
     pub fn all_plans(&self) -> Vec<Plan> {
         let is_kept = |shipped: &Plan| self.plans.iter().all(|own| own.name != shipped.name);
@@ -87,7 +88,7 @@ pub(crate) struct PlanContext<'a> {
     pub(crate) hosts: &'a [Host],
     pub(crate) workloads: &'a [Workload],
     pub(crate) backups: &'a [Backup],
-    pub(crate) has_channel: bool,
+    pub(crate) has_plan_channel: bool,
 }
 
 impl ConfigReader<'_> {

@@ -48,13 +48,13 @@ pub(crate) trait ProbeDefinition: Sized {
     const NAMES: &'static [&'static str] = &[Self::NAME];
     /// The settings of this kind, apart from those that every probe has.
     const SETTINGS: &'static [Setting] = &[];
-    /// For a kind that can be the `check` of a workload, the setting that gets the value in
-    /// `check = { KIND = VALUE }`.
+    /// The setting that receives `VALUE` in a workload's `check = { KIND = VALUE }`. `None` if this kind
+    /// cannot be used as a check.
     const CHECK_SETTING: Option<&'static str> = None;
 
     fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError>;
 
-    /// The probes of this kind that every host has, unless the file has its own.
+    /// Returns the probes of this kind that every host runs by default. Probes in the file can replace them.
     fn default_probes(_targets: &ProbeTargets<'_>) -> Vec<Self> {
         Vec::new()
     }
@@ -91,7 +91,8 @@ pub(crate) trait ProbeDefinition: Sized {
         None
     }
 
-    /// Settings that an earlier release accepted, and whose effect differs from their obvious meaning.
+    /// Returns any settings that an earlier release accepted, but whose effect differs from their obvious
+    /// meaning.
     fn misleading_settings(&self) -> Option<MisleadingSettings> {
         None
     }
@@ -211,8 +212,8 @@ pub struct Probe {
     pub name: String,
     /// A common name for probes that test the same thing by several addresses.
     pub common_cause: Option<String>,
-    /// The id under which a failure is announced to other hosts. Probes with a common cause share it, so that
-    /// SAFE-8 treats their failures as those of one probe.
+    /// The id under which a failure is announced to other hosts. Probes with a common cause share this id, so
+    /// that hosts can recognise a fault that affects many of them at once (SAFE-8).
     pub announced_id: ProbeId,
     /// The level, which supplies the defaults of `interval` and `on_failure`.
     pub level: ProbeLevel,
@@ -223,7 +224,7 @@ pub struct Probe {
     pub interval: Duration,
     /// A sample that takes longer than this is a failure.
     pub timeout: Duration,
-    /// An answer that takes longer is `Degraded`.
+    /// An answer that takes longer than this is graded `Degraded`.
     pub(super) slow_threshold: Option<Duration>,
     /// How many bad samples in a row make the probe fail.
     pub failure_threshold: u32,
@@ -231,8 +232,8 @@ pub struct Probe {
     pub recovery_threshold: u32,
     /// The reaction to a failure.
     pub on_failure: FailurePolicy,
-    /// The policy to put into the digest instead of `on_failure`, if the first release had another default.
-    /// This lets hosts of both releases form one cluster.
+    /// The first release's default for `on_failure`, if it differs from the current one. The configuration
+    /// digest uses this value, so that old and new releases compute the same digest and can form one cluster.
     pub(super) digest_policy: Option<FailurePolicy>,
 }
 
@@ -269,8 +270,8 @@ impl Probe {
         }
     }
 
-    /// Whether other hosts must be told of a failure, because this probe or another one with the same cause
-    /// may act on it.
+    /// Whether other hosts must be told of a failure, because the failure of this probe, or of another one
+    /// with the same cause, may drain or fence a host.
     #[must_use]
     pub fn is_announced(&self) -> bool {
         self.on_failure > FailurePolicy::Report || self.common_cause.is_some()
@@ -290,7 +291,7 @@ impl Probe {
 
     /// Whether `reason`, from a finding of this probe, says that the UPS has lost mains power.
     ///
-    /// This has to search our own text (an exception to STYLE 12). Recordings store only the text of a
+    /// This has to match on the message text. Recordings of the engine's input store only the text of a
     /// finding, and replaying a recording of an earlier release must lead to the same decisions.
     #[must_use]
     pub fn is_mains_failure(&self, reason: &str) -> bool {
@@ -304,7 +305,7 @@ impl Probe {
     }
 
     /// The longest time from the start of a fault until the probe fails: `failure_threshold` intervals, and
-    /// the time-out of the last sample.
+    /// the timeout of the last sample.
     #[must_use]
     pub fn max_time_to_verdict(&self) -> Duration {
         Duration(
@@ -318,7 +319,7 @@ impl Probe {
         self.kind.storage()
     }
 
-    /// Grades one sample. A healthy answer that takes longer than `slow` is degraded.
+    /// Grades one sample. A healthy answer that takes longer than `slow_threshold` is degraded.
     #[must_use]
     pub fn grade(&self, sample: &ProbeSample) -> ProbeFinding {
         let finding = with_probe!(&self.kind, kind => kind.grade(sample));
@@ -343,7 +344,8 @@ impl Probe {
 }
 
 impl crate::Cluster {
-    /// Adds the probe `bmc` that each host had before version 0.5.0, which their recordings name.
+    /// Adds the probe `bmc`, which was a default probe before version 0.5.0. Recordings from those versions
+    /// refer to it.
     pub(crate) fn add_legacy_probes(&mut self) {
         if self.probes.iter().all(|probe| !matches!(probe.kind, ProbeKind::Bmc(_))) {
             let probe = Probe::with_defaults(

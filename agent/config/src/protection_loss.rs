@@ -32,11 +32,12 @@ impl Cluster {
                     .to_owned(),
             );
         }
-        let needs_test = self.watchdog.as_ref().zip(new.watchdog.as_ref()).is_some_and(|(old, new)| {
-            new.require_test
-                && (!old.require_test || new.device != old.device || new.reset_margin < old.reset_margin)
-        });
-        if needs_test && has_watchdog_proof(self) && has_watchdog_proof(new) {
+        let needs_new_watchdog_test =
+            self.watchdog.as_ref().zip(new.watchdog.as_ref()).is_some_and(|(old, new)| {
+                new.require_test
+                    && (!old.require_test || new.device != old.device || new.reset_margin < old.reset_margin)
+            });
+        if needs_new_watchdog_test && has_watchdog_proof(self) && has_watchdog_proof(new) {
             losses.push("a watchdog that has not passed `palisade check watchdog` with these settings no longer proves that its host is off".to_owned());
         }
         let tolerated_longer_outage = self.on_quorum_loss == OnQuorumLoss::Keep

@@ -14,12 +14,12 @@ const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
 const WEEK: u64 = 7 * DAY;
-/// Months and years differ in length, so only hints use these.
+/// The approximate length of a month. Months and years vary in length, so they are used only in hints.
 const MONTH: u64 = 30 * DAY;
 const YEAR: u64 = 365 * DAY;
 /// The upper limit for most durations.
 const DURATION_MAX: Duration = Duration(DAY);
-/// People count up to two years in months, so a larger number followed by `m` is surely minutes.
+/// The largest number for which a user might mean `m` as months. Larger numbers are assumed to be minutes.
 const MONTHS_MAX: u64 = 24;
 
 /// Units as hints spell them, in ascending order, each with its value in milliseconds or bytes.
@@ -80,8 +80,8 @@ impl ConfigReader<'_> {
         self.read_duration_within(text, Duration(MINUTE)..=Duration(10 * YEAR), typical)
     }
 
-    /// Reads a duration within `range`. `typical` is the example for error messages, and shows whether a user
-    /// might be thinking in months.
+    /// Reads a duration within `range`. `typical` is the example for error messages. If it is a week or more,
+    /// a value such as `3m` is reported, because the user probably meant months.
     pub(crate) fn read_duration_within(
         &self,
         text: &SpannedText,
@@ -212,7 +212,8 @@ impl ConfigReader<'_> {
     }
 }
 
-/// Offers both readings of a number followed by `m`, if `range` allows that many months.
+/// Returns a hint that shows how to write `number` minutes and `number` months, if `range` allows that many
+/// months.
 fn minutes_or_months_hint(number: u64, range: &RangeInclusive<u64>) -> Option<String> {
     let months = number.checked_mul(MONTH).filter(|months| range.contains(months))?;
     Some(format!(
@@ -287,8 +288,8 @@ fn split_quantity(text: &str) -> Option<(u64, &str, &str)> {
     Some((number.parse().ok()?, unit, rest.trim_start()))
 }
 
-/// Parses a number such as `2`, `1.5` or `1,5` followed by a unit. Three digits after the separator are
-/// rejected, because it may be a thousands separator.
+/// Parses a number such as `2`, `1.5` or `1,5` followed by a unit. Three digits after the `.` or `,` are
+/// rejected, because that character may then be a thousands separator.
 fn parse_decimal(text: &str, unit_value: impl Fn(&str) -> Option<u64>) -> Option<u64> {
     let (whole, fraction) = text.split_once(['.', ',']).unwrap_or((text, ""));
     let places = fraction.bytes().take_while(u8::is_ascii_digit).count();

@@ -71,9 +71,9 @@ impl<'a> RedactedConfig<'a> {
             literals.push(name.span());
             let is_secret_location = ["file", "credential"].contains(&name.get_ref().as_ref());
             // In a step of a plan, `start` and `stop` name a workload. In a part, they are commands.
-            let is_step = ["start", "stop"].contains(&name.get_ref().as_ref())
+            let is_plan_step = ["start", "stop"].contains(&name.get_ref().as_ref())
                 && value.get_ref().as_str().is_some_and(|text| !text.contains(' '));
-            let name = if is_step { "workload" } else { name.get_ref() };
+            let name = if is_plan_step { "workload" } else { name.get_ref() };
             // A user-chosen key is treated like an unknown setting, whose value is redacted.
             self.visit_value(
                 if has_user_chosen_keys && !is_secret_location { "" } else { name },

@@ -11,7 +11,7 @@ use crate::secret::SecretRef;
 
 /// The mode of a secret, which only root may read.
 pub const SECRET_MODE: u32 = 0o600;
-/// The mode of the other files.
+/// The mode of files that are not secret, such as certificates.
 pub const PUBLIC_MODE: u32 = 0o644;
 
 /// Returns every secret of the configuration: its description, its location, and whether it is a key of the

@@ -79,7 +79,7 @@ impl ProbeFinding {
 /// The result of running a probe once.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ProbeSample {
-    /// A connection was accepted, or an echo came back.
+    /// A connection was accepted, or a ping was answered.
     Answered {
         /// The time from the request to the answer.
         took_us: u64,
@@ -91,8 +91,8 @@ pub enum ProbeSample {
         /// The time from the request to the head of the response.
         took_us: u64,
     },
-    /// A definite failure, such as a refused connection, an unreachable address, a disk error or a missing
-    /// echo.
+    /// A definite failure, such as a refused connection, an unreachable address, a disk error or an
+    /// unanswered ping.
     Refused(String),
     /// A program ended.
     Exit {
@@ -115,7 +115,7 @@ pub enum ProbeSample {
         /// The time for the write and the sync together.
         took_us: u64,
     },
-    /// How full the host is.
+    /// The host's resource usage.
     Capacity(CapacitySample),
     /// The state of the clock according to the kernel (`adjtimex(2)`).
     Clock {
@@ -124,13 +124,13 @@ pub enum ProbeSample {
         /// The maximum error of the clock.
         max_error_us: u64,
     },
-    /// What the host's own checks have found at its BMC.
+    /// The result of the host's own checks of its BMC.
     Bmc(ProbeFinding),
     /// The state of a job of `palisade-jobs`.
     Job(JobSample),
-    /// A sample for each job of the guests, in their order.
+    /// One sample for the backup job of each virtual machine, in the order of the probe's `guest_jobs`.
     GuestJobs(Vec<ProbeSample>),
-    /// The answer of the engine to a question about the cluster.
+    /// The result of a check of the whole cluster, such as its quorum.
     Cluster(ProbeFinding),
     /// The previous sample has not finished, so no new one was started.
     Hung {
@@ -227,21 +227,21 @@ pub fn is_plausible_temperature(celsius: f64) -> bool {
     celsius > -55.0 && celsius < 150.0 && !(127.0..=128.0).contains(&celsius)
 }
 
-/// How full a host is. What could not be read is absent.
+/// The resource usage of a host. Values that could not be read are absent.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CapacitySample {
-    /// One-minute load average for each processor, in 1/1000.
+    /// The one-minute load average divided by the number of processors, in thousandths.
     pub load_permille: Option<u32>,
-    /// Memory that is not available, in 1/1000 of all.
+    /// The share of memory that is in use, in thousandths.
     pub memory_permille: Option<u32>,
-    /// Share of time in which some task waited for a processor, memory or a disk: the pressure stall
-    /// information's `some avg60`, in 1/1000, by `cpu`, `memory` and `io`.
+    /// The share of time in which some task waited for a resource, in thousandths (`some avg60` in
+    /// `/proc/pressure`). The keys are `cpu`, `memory` and `io`.
     pub pressure_permille: BTreeMap<String, u32>,
-    /// Space that is taken, in 1/1000, by where the file system is mounted.
+    /// The used share of each file system, in thousandths, keyed by mount point.
     pub disk_permille: BTreeMap<String, u32>,
-    /// Each sensor's temperature and the one at which its maker calls it critical, in 1/1000 °C.
+    /// Each sensor's current temperature and its critical threshold, in thousandths of a degree Celsius.
     pub temperature_millicelsius: BTreeMap<String, (i64, Option<i64>)>,
-    /// Memory errors that the hardware corrected since the boot (EDAC).
+    /// The number of memory errors that the hardware has corrected since boot (EDAC).
     pub corrected_memory_errors: Option<u64>,
 }
 
@@ -273,7 +273,7 @@ impl CapacitySample {
 /// The state of a job, as read from its files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobSample {
-    /// Whether `palisade-jobs` runs, which starts the jobs.
+    /// Whether the scheduler, `palisade-jobs`, is running.
     pub has_scheduler: bool,
     /// The job's last run, and its current one.
     pub status: Box<crate::job::JobStatus>,

@@ -13,7 +13,7 @@ use crate::error::ConfigError;
 const MINUTE_MS: u64 = 60_000;
 const MINUTES_PER_DAY: u64 = 24 * 60;
 const DAY_MS: u64 = MINUTES_PER_DAY * MINUTE_MS;
-/// The maximum number of times in `at`. More than that are better written as an interval.
+/// The maximum number of times in `at`. A more frequent job should use an interval.
 const TIMES_MAX: usize = 48;
 const DAY_NAMES: [&str; 7] = ["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"];
 

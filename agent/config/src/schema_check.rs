@@ -1,4 +1,5 @@
-//! Checks the names of tables and settings, and the types of their values, against the reference.
+//! Checks the names of tables and settings, and the types of their values, against the settings reference in
+//! [`crate::reference`].
 //!
 //! This check runs before deserialising. Serde would reject the same mistakes, but only the reference knows
 //! enough to suggest the right name, table or spelling.
@@ -158,8 +159,8 @@ impl ConfigReader<'_> {
             let written: &str = key.get_ref();
             match settings.iter().find(|setting| setting.name == written) {
                 Some(setting) => self.find_type_error(setting, value),
-                // The setting belongs to another kind. The reader of this kind reports that, and names both
-                // kinds.
+                // The setting belongs to another kind. The validation of the table's own kind reports this
+                // later, with a more specific message.
                 None if settings_of_any_kind.iter().any(|setting| setting.name == written) => None,
                 None => Some(self.unknown_key_error(key.span(), written, &settings)),
             }

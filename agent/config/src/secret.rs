@@ -12,7 +12,7 @@ use crate::config_reader::{ConfigReader, SeenValues, SpannedNumber, SpannedText}
 use crate::error::ConfigError;
 use crate::setting::Setting;
 
-/// A rotation needs the old key and the new one. The limit leaves room for a mistake.
+/// The maximum number of keys. A rotation needs only two, the old key and the new one.
 const KEYS_MAX: usize = 4;
 
 /// Where a secret is stored. The secret itself is never in the configuration (SAFE-6).
@@ -37,7 +37,7 @@ impl fmt::Display for SecretRef {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyRef {
-    /// The id by which an encrypted packet names its key.
+    /// The id that identifies this key in encrypted packets.
     pub id: u8,
     /// Where the key is stored.
     pub secret: SecretRef,

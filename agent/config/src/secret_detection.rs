@@ -19,8 +19,8 @@ pub fn is_secret_name(name: &str) -> bool {
     is_secret && !HARMLESS_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
 }
 
-/// Whether an option of a resource agent holds a secret. A value that is a path is not one, although it may
-/// point to one.
+/// Whether an option of a resource agent holds a secret. A path does not count as a secret, although the file
+/// may contain one.
 #[must_use]
 pub fn is_secret_option(name: &str, value: &str) -> bool {
     let has_secret_name = is_secret_name(name)
@@ -94,7 +94,7 @@ pub(crate) fn may_hold_secret(line: &str) -> bool {
         || mentions(&SECRET_CONTEXT_WORDS)
 }
 
-/// Whether a line has a value without quotation marks, such as `password = geheim`. The id of a key is not a
+/// Whether a line has a value without quotation marks, such as `password = hunter2`. The id of a key is not a
 /// secret.
 fn has_bare_value(line: &str) -> bool {
     let is_separator = |char: char| !char.is_alphanumeric() && !"_-.".contains(char);

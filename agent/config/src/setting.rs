@@ -1,5 +1,5 @@
-//! The types that describe settings, for the reference and for hints in error messages, and the search for
-//! similar names.
+//! Types that describe settings, for the documentation and for hints in error messages. This module also
+//! finds the valid names that are closest to a misspelt one.
 
 /// The description of one setting.
 #[derive(Clone, Copy, Debug)]

@@ -1,4 +1,5 @@
-//! Sites: the two locations over which the hosts of a cluster can be spread (PROTOCOL, "Sites").
+//! Sites: the two locations over which the hosts of a cluster can be spread (`witness/proto/PROTOCOL.md`,
+//! "Sites").
 //!
 //! Sites have no table of their own, but follow from the `site` of each host. They change how votes are
 //! counted, which hosts can reach a fence device, and which parts of a workload exist on a host.
@@ -45,7 +46,7 @@ fn mask_contains(host_mask: u32, host: HostId) -> bool {
     host_mask >> host.number() & 1 == 1
 }
 
-/// The hosts of each site, one bit for each host id. Without sites, no bit is set.
+/// The hosts of each site, as a bit mask indexed by host id. Without sites, no bit is set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteLayout([u32; 2]);
 
@@ -104,7 +105,8 @@ fn are_in_same_subnet(one: IpAddr, other: IpAddr) -> bool {
 }
 
 impl Cluster {
-    /// Returns why the witness would be lost together with `site`, as far as addresses can show that.
+    /// Returns why the witness would be lost together with `site`, if the addresses of its broker indicate
+    /// that.
     #[must_use]
     pub fn witness_shares_fate(&self, site: &Site, broker_addresses: &[IpAddr]) -> Option<WitnessSharedFate> {
         let broker_name = &self.witness.as_ref()?.broker.host;
@@ -205,8 +207,9 @@ impl Cluster {
         Arc::new(local)
     }
 
-    /// Warns if a replica of this workload would be older than `max_loss` by the time that watchdogs prove a
-    /// lost site off, so that no automatic failover could happen.
+    /// Warns if `max_loss` is too short for an automatic failover to the other site. After a site is lost,
+    /// the other site has to wait until watchdogs have reset the lost hosts. By then, its replica would be
+    /// older than `max_loss`.
     #[must_use]
     pub fn max_loss_warning(&self, workload: &Workload) -> Option<String> {
         let timing = &self.timing;
@@ -234,8 +237,8 @@ impl Cluster {
 }
 
 impl CanonicalHasher {
-    /// Writes the sites. A cluster without sites gets nothing, so that its digest matches that of older
-    /// versions.
+    /// Writes the sites. Nothing is written for a cluster without sites, so that its configuration digest
+    /// matches that of older versions.
     pub(crate) fn write_sites(&mut self, cluster: &Cluster) {
         if cluster.sites.is_empty() {
             return;
@@ -391,24 +394,29 @@ parts = [
             );
             assert_eq!(local.digest(), cluster.digest());
         }
-        let allowed = VALID_CONFIG.replace("replication =", "max_loss = \"10s\"\nreplication =");
-        let allowed = allowed + "[watchdog]\ndevice = \"/dev/watchdog0\"\nruns_while_frozen = true\n";
-        for (max_loss, is_early) in [("10s", true), ("1min", false)] {
-            let cluster = Cluster::parse(&allowed.replace("10s", max_loss), "test").unwrap();
+        let with_watchdog = VALID_CONFIG.replace("replication =", "max_loss = \"10s\"\nreplication =");
+        let with_watchdog =
+            with_watchdog + "[watchdog]\ndevice = \"/dev/watchdog0\"\nruns_while_frozen = true\n";
+        for (max_loss, expects_warning) in [("10s", true), ("1min", false)] {
+            let cluster = Cluster::parse(&with_watchdog.replace("10s", max_loss), "test").unwrap();
             assert!(!cluster.workloads[0].stays_at_home_site);
-            assert_eq!(cluster.warnings().iter().any(|warning| warning.contains("watchdogs 34 s")), is_early);
+            assert_eq!(
+                cluster.warnings().iter().any(|warning| warning.contains("watchdogs 34 s")),
+                expects_warning
+            );
         }
     }
 
     #[test]
     fn witness_that_would_be_lost_with_a_site_is_detected() {
         let cluster = Cluster::parse(VALID_CONFIG, "test").unwrap();
-        let near = |address: &str| Some(WitnessSharedFate::BrokerInSiteNetwork(address.parse().unwrap()));
+        let in_site_network =
+            |address: &str| Some(WitnessSharedFate::BrokerInSiteNetwork(address.parse().unwrap()));
         let shop = Some(WitnessSharedFate::BrokerInWorkload("shop".to_owned()));
         for (broker, north, south) in [
             ("10.0.2.1", None, None),
             ("10.1.0.1", Some(WitnessSharedFate::BrokerOnHost("a".to_owned())), None),
-            ("10.2.0.9", None, near("10.2.0.9")),
+            ("10.2.0.9", None, in_site_network("10.2.0.9")),
             ("10.2.0.50", shop.clone(), shop),
         ] {
             let fate = |site| cluster.witness_shares_fate(site, &[broker.parse().unwrap()]);
@@ -420,8 +428,8 @@ parts = [
     fn the_example_of_the_manual_is_valid() {
         let blocks: Vec<&str> =
             include_str!("../../manual/how-to/two-sites.md").split("```toml").skip(1).collect();
-        let [whole, names] = [0, 1].map(|index| blocks[index].split("```").next().unwrap());
-        let text = format!("{}{names}]", whole.trim_end().strip_suffix(']').unwrap());
+        let [example, names] = [0, 1].map(|index| blocks[index].split("```").next().unwrap());
+        let text = format!("{}{names}]", example.trim_end().strip_suffix(']').unwrap());
         let cluster = Cluster::parse(&text, "the manual").unwrap_or_else(|error| panic!("{error}"));
         assert!(cluster.hazards.is_empty() && cluster.workloads[0].parts.len() == 5);
     }

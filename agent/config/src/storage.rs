@@ -1,5 +1,5 @@
-//! Reads the `[[storage]]` tables, which name the shared storage that workloads need and that fence devices
-//! can block.
+//! Reads the `[[storage]]` tables, which describe the shared storage that workloads need and that fence
+//! devices can block.
 
 use std::path::PathBuf;
 
@@ -11,9 +11,9 @@ use crate::config_reader::{ConfigReader, SeenValues, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::setting::{Setting, SettingsTable};
 
-/// The most storages of a cluster.
+/// The maximum number of `[[storage]]` tables.
 pub(crate) const STORAGES_MAX: usize = 64;
-/// The most logical units of one storage.
+/// The maximum number of logical units of one storage.
 const LUNS_MAX: usize = 32;
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
@@ -37,9 +37,9 @@ pub struct Storage {
     pub name: String,
     /// The absolute path at which the storage is mounted on each host.
     pub path: PathBuf,
-    /// The storage's logical units, for reservations. Each is `naa.`, `eui.` or `uuid.` followed by
-    /// lower-case hexadecimal digits, as in VPD page 83h (SPC-4 7.8.6), `/sys/block/sd*/device/wwid` and
-    /// `/sys/block/nvme*/wwid`.
+    /// The storage's logical units, for SCSI or NVMe persistent reservations. Each is `naa.`, `eui.` or
+    /// `uuid.` followed by lower-case hexadecimal digits, as in VPD page 83h (SPC-4 7.8.6),
+    /// `/sys/block/sd*/device/wwid` and `/sys/block/nvme*/wwid`.
     pub luns: Vec<String>,
 }
 

@@ -1,4 +1,5 @@
-//! Reads `[telemetry]`, which names the broker that receives events and health data for central monitoring.
+//! Reads `[telemetry]`, which configures the broker that receives events and health data for central
+//! monitoring.
 
 use serde::Deserialize;
 use toml::Spanned;
@@ -9,9 +10,9 @@ use crate::error::ConfigError;
 use crate::secret::RawSecret;
 use crate::setting::{Setting, SettingsTable};
 
-/// The minimum size of the spool, which is enough for some thousands of events.
+/// The minimum size of the spool, the disk buffer for unsent events. This holds a few thousand events.
 const SPOOL_MIN: u64 = 1024 * 1024;
-/// The maximum size of the spool, which is more than anybody would read after an outage of the broker.
+/// The maximum size of the spool.
 const SPOOL_MAX: u64 = 4096 * 1024 * 1024;
 /// The default size of the spool, which is enough for days of incidents.
 const DEFAULT_SPOOL_BYTES: u64 = 64 * 1024 * 1024;
@@ -37,7 +38,7 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
 pub struct Telemetry {
     /// The MQTT broker of central monitoring.
     pub broker: Broker,
-    /// User and password at the broker, if it asks for them.
+    /// The user name and password, if the broker requires them.
     pub login: Option<Login>,
     /// The disk space for events while the broker is unreachable, in bytes.
     pub spool_bytes: u64,

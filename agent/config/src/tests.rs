@@ -25,7 +25,7 @@ use proptest::prelude::*;
 use super::*;
 
 #[test]
-fn enforcing_changes_only_the_value_of_mode() {
+fn switching_to_enforce_mode_changes_only_that_value() {
     for (before, after) in [
         (
             "[fencing]\nmode = \"shadow\"  # for the test\nbudget = 1\n",
@@ -37,7 +37,7 @@ fn enforcing_changes_only_the_value_of_mode() {
         ("# mode = \"shadow\"", "# mode = \"shadow\""),
     ] {
         let rest = VALID_CONFIG.replacen("[fencing]\nbudget = 2\n", "", 1);
-        // Top-level keys come first.
+        // In TOML, top-level keys must come before the first table.
         let file = |part: &str| {
             if part.starts_with('[') { format!("{rest}\n{part}") } else { format!("{part}\n{rest}") }
         };
@@ -173,7 +173,7 @@ fn valid_file_is_parsed_with_its_values_and_defaults() {
 }
 
 #[test]
-fn the_digest_covers_safety_and_nothing_else() {
+fn digest_covers_only_safety_relevant_settings() {
     let digest_after_edit = |from: &str, to: &str| {
         assert!(VALID_CONFIG.contains(from), "the sound text has no {from:?}");
         Cluster::parse(&VALID_CONFIG.replacen(from, to, 1), "")
@@ -212,9 +212,10 @@ fn the_digest_covers_safety_and_nothing_else() {
     assert_eq!(original, [33, 229, 124, 42, 36, 226, 156, 144]);
 }
 
-/// An agent still starts with such a file, but `check config` and a reload reject it, and name both lines.
+/// An agent still starts with such a file, but `check config` and a reload reject it, and report the lines of
+/// both workloads.
 #[test]
-fn safe_1_two_workloads_that_start_the_same_thing_are_a_hazard() {
+fn safe_1_two_workloads_that_start_the_same_resource_are_a_hazard() {
     let with_two_workloads = |part: &str| {
         let workload_table = |id: u8| {
             format!(

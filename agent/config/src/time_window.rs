@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hours_belong_to_the_day_on_which_they_begin() {
+    fn window_belongs_to_the_day_on_which_it_starts() {
         for (text, day, minute, within) in [
             ("02:00-04:00", 6, 120, true),
             ("2:00 - 4:00", 6, 239, true),

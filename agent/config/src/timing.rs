@@ -1,6 +1,7 @@
-//! Reads `[timing]`, which has all time-outs of the protocol, and derives further times from them.
+//! Reads `[timing]`, which has all timeouts of the protocol, and derives further times from them.
 //!
-//! [`crate::timing_check`] checks the values against one another (SAFE-10; PROTOCOL, "Limits on parameters").
+//! [`crate::timing_check`] checks the values against one another (SAFE-10; `witness/proto/PROTOCOL.md`,
+//! "Limits on parameters").
 
 use core::ops::Range;
 use std::collections::BTreeMap;
@@ -76,7 +77,7 @@ pub enum TimingProfile {
     Wan,
 }
 
-/// All time-outs of the protocol.
+/// All timeouts of the protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Timing {
@@ -86,25 +87,27 @@ pub struct Timing {
     pub lease: Duration,
     /// How long a host may be silent before it counts as lost.
     pub suspect_after: Duration,
-    /// How long a lost host that is not found off has to return before it is fenced.
+    /// How long an unreachable host is given to return before it is fenced. A host that is found to be off
+    /// fails over without this delay.
     pub fence_delay: Duration,
     /// The bound on the ratio of two clock rates.
     pub clock_drift: ClockDrift,
     /// How long a host may be without quorum before it kills its workloads.
     pub quorum_loss_grace: Duration,
-    /// How long a new incarnation must be reachable without a gap before it may join.
+    /// How long a restarted agent must be continuously reachable before it may join.
     pub rejoin_hold: Duration,
     /// How long a host may take to join before it is fenced.
     pub join_timeout: Duration,
-    /// How long a host must be silent in a cold start before its BMC is read.
+    /// When the whole cluster starts (a cold start), how long a host must be silent before its BMC is asked
+    /// for the power state.
     pub boot_wait: Duration,
-    /// How long a host that said `AgentRestarting` is not fenced.
+    /// How long a host is exempt from fencing after it has announced a restart of its agent.
     pub restart_hold: Duration,
     /// How long a cold start waits for a silent host before it may power that host off.
     pub cold_off_wait: Duration,
     /// How long one fence may take, including all retries.
     pub order_deadline: Duration,
-    /// The time from a question to the witness until its answer, as assumed until it is measured.
+    /// The expected round-trip time to the witness. Used until the real time has been measured.
     pub broker_round_trip: Duration,
 }
 
@@ -145,13 +148,14 @@ impl Timing {
         }
     }
 
-    /// `fence_delay` after a time without a quorum.
+    /// Returns the longer `fence_delay` that applies after the cluster has been without quorum.
     #[must_use]
     pub fn fence_delay_after_outage(&self) -> Duration {
         self.fence_delay.times(OUTAGE_DELAY_FACTOR)
     }
 
-    /// The first part of `grace`, in which a host without a quorum still feeds its watchdog.
+    /// Returns the first part of `quorum_loss_grace`, during which a host without a quorum still feeds its
+    /// watchdog.
     #[must_use]
     pub fn watchdog_grace(&self) -> Duration {
         Duration(if self.fence_delay.0 > 0 {
@@ -161,24 +165,26 @@ impl Timing {
         })
     }
 
-    /// The rest of `grace`, in which the watchdog is no longer fed. A quorum that is merely being recounted
-    /// is back within this time.
+    /// Returns the rest of `quorum_loss_grace`, during which the watchdog is no longer fed. This is long
+    /// enough to regain a quorum that was lost only because the votes had to be renewed.
     #[must_use]
     pub fn grace_after_last_feed(&self) -> Duration {
         Duration(self.quorum_loss_grace.0 - self.watchdog_grace().0)
     }
 
-    /// How long a group of hosts that ranks lower than the other hosts waits before it asks the witness. Two
-    /// sites may be differently far from the broker.
+    /// Returns how long the less preferred half of a split cluster waits before it asks the witness for its
+    /// vote, so that the preferred half gets the vote. With sites, the delay is longer, because their
+    /// latencies to the broker may differ.
     #[must_use]
     pub fn witness_request_delay(&self, has_sites: bool) -> Duration {
         let site_allowance = if has_sites { self.broker_round_trip.0 } else { 0 };
         Duration(self.heartbeat_interval.times(2).0.saturating_add(site_allowance))
     }
 
-    /// How much longer than `suspect` it may take until the witness votes for the hosts that are left. A lost
-    /// host's vote may answer a request that is one heartbeat old, and the half that ranks lower asks the
-    /// witness late.
+    /// Returns how much longer than `suspect_after` the surviving hosts may have to wait for the witness's
+    /// vote. This is the sum of one heartbeat interval, [`Self::witness_request_delay`] and the round trip to
+    /// the witness. The heartbeat interval is included because a lost host's last vote may answer a request
+    /// that was already one interval old.
     #[must_use]
     pub fn witness_vote_delay(&self, has_sites: bool) -> Duration {
         let delays = [self.heartbeat_interval, self.witness_request_delay(has_sites), self.broker_round_trip];
@@ -193,7 +199,7 @@ impl Timing {
     }
 
     pub(crate) fn write_digest(&self, canonical: &mut CanonicalHasher) {
-        // Destructuring all fields makes the compiler point here when a time-out is added.
+        // Destructuring all fields makes the compiler point here when a timeout is added.
         let Self {
             heartbeat_interval,
             lease,
@@ -252,13 +258,13 @@ pub(crate) struct RawTiming {
 }
 
 impl RawTiming {
-    /// Whether the links count as independent. They do by default, because files of 0.5.0 must keep their
-    /// timing and their digest.
+    /// Whether the links count as independent. The default is true, so that files written for version 0.5.0
+    /// keep their timing and their digest.
     pub(crate) fn has_independent_links(&self) -> bool {
         self.independent_links.unwrap_or(true)
     }
 
-    /// Whether the owner has chosen between the short and the long `grace`.
+    /// Whether the file sets `grace`, or selects its default with `independent_links`.
     pub(crate) fn has_explicit_grace_choice(&self) -> bool {
         self.independent_links.is_some() || self.grace.is_some()
     }
@@ -267,8 +273,9 @@ impl RawTiming {
 impl ConfigReader<'_> {
     /// Reads `[timing]`, and records the location of each setting in `setting_spans`.
     ///
-    /// With `prefers_short_grace`, the default of `grace` does not grow with `fence_delay`. A long grace
-    /// would delay the proof by a watchdog, and independent links make it unnecessary.
+    /// With `prefers_short_grace`, the default of `grace` does not grow with `fence_delay`. A long `grace`
+    /// would delay failovers that wait for a watchdog reset. Hosts with independent links do not need it,
+    /// because they stay connected while one switch restarts.
     pub(crate) fn read_timing(
         &self,
         raw: &RawTiming,
@@ -301,8 +308,8 @@ impl ConfigReader<'_> {
             }
         }
         if raw.suspect.is_none() && (raw.lease.is_some() || raw.drift.is_some()) {
-            // By default, `suspect` is 1.02 times the lease, but at least the voter's lease (PROTOCOL,
-            // "Views").
+            // By default, `suspect` is 1.02 times the lease, but at least the voter's lease
+            // (`witness/proto/PROTOCOL.md`, "Views").
             let default = Duration(timing.lease.0.saturating_mul(102).div_ceil(100));
             timing.suspect_after = default.max(voter_lease(timing.lease, timing.clock_drift));
         }

@@ -1,8 +1,9 @@
-//! Checks the time-outs against one another (SAFE-10).
+//! Checks the timeouts against one another (SAFE-10).
 //!
 //! A *contradiction* violates an inequality that the protocol relies on, and keeps the configuration from
-//! loading. A *risk* violates an inequality that earlier releases did not check. A risk can cost a healthy
-//! host its workloads or its power, but never lets a workload run twice, so it is only reported as a hazard.
+//! loading. A *risk* violates an inequality that earlier releases did not check. A risk can stop the
+//! workloads of a healthy host or get the host fenced, but never lets a workload run twice. An agent
+//! therefore still starts with such a configuration.
 
 use palisade_proto::Duration;
 use palisade_proto::mutant::{self, Mutant};
@@ -26,14 +27,14 @@ pub(crate) fn find_contradictions(
 ) -> Vec<TimingContradiction> {
     use BoundComparison::{Above, AtLeast};
     let mut contradictions = TimingContradictions::default();
-    // SAFE-10: three lost heartbeats must not cost the quorum.
+    // SAFE-10: a host must keep its quorum if three heartbeats in a row are lost.
     contradictions.require(
         ("timing.lease", timing.lease),
         AtLeast,
         ("4*timing.heartbeat", timing.heartbeat_interval.times(4)),
         &["timing.lease", "timing.heartbeat"],
     );
-    // SAFE-10: the votes for a crashed host must have expired when it leaves the view.
+    // SAFE-10: the votes for a crashed host must have expired by the time the other hosts consider it lost.
     contradictions.require(
         ("timing.suspect", timing.suspect_after),
         AtLeast,
@@ -127,7 +128,7 @@ pub(crate) fn find_risks(
             "if half of the hosts are lost, the other half kills its own workloads before the witness votes for it",
         );
         if let Some(watchdog) = watchdog {
-            // The last feed may have been up to a quarter of the time-out before the quorum was lost.
+            // The last feed may have been up to a quarter of the timeout before the quorum was lost.
             let time_to_reset =
                 Duration(watchdog.tolerated_quorum_loss().0.saturating_add(timing.watchdog_grace().0));
             require(
@@ -174,14 +175,14 @@ fn check_watchdog_timing(
 ) {
     use BoundComparison::{AtLeast, AtMost, Below};
     let timeout = ("watchdog.timeout", watchdog.timeout);
-    // SAFE-10: the watchdog's time-out must span at least five leases.
+    // SAFE-10: the watchdog's timeout must span at least five leases.
     contradictions.require(
         timeout,
         AtLeast,
         ("5*timing.lease", timing.lease.times(5)),
         &["watchdog.timeout", "timing.lease"],
     );
-    // SAFE-10: the rest of the grace and the killing of the workloads must both be over before the watchdog
+    // SAFE-10: after the last feed, `grace` must expire and the workloads must be killed before the watchdog
     // resets the host.
     contradictions.require(
         (
@@ -192,7 +193,7 @@ fn check_watchdog_timing(
         timeout,
         &["timing.grace", "watchdog.timeout"],
     );
-    // SAFE-10: the watchdog must be fed four times per time-out, and the check that feeds it runs once per
+    // SAFE-10: the watchdog must be fed four times per timeout, and the check that feeds it runs once per
     // heartbeat.
     contradictions.require(
         ("timing.heartbeat", timing.heartbeat_interval),
@@ -200,7 +201,7 @@ fn check_watchdog_timing(
         ("watchdog.timeout/4", Duration(watchdog.timeout.0 / 4)),
         &["timing.heartbeat", "watchdog.timeout"],
     );
-    // SAFE-10: the wait for a restarting agent must end before the watchdog's time-out.
+    // SAFE-10: the wait for a restarting agent must end before the watchdog's timeout.
     contradictions.require(
         ("timing.restart_hold", timing.restart_hold),
         Below,
@@ -219,7 +220,8 @@ fn check_device_timing(timing: &Timing, device: &Device, contradictions: &mut Ti
         ("timing.order_deadline", timing.order_deadline),
         &[&settings[0], &settings[1], "timing.order_deadline"],
     );
-    // SAFE-10: `rejoin_hold` must cover the slowest reading of a BMC that a cold start accepts.
+    // SAFE-10: `rejoin_hold` must be at least as long as a BMC may take to answer. When the whole cluster
+    // starts, a reported power state is trusted for at most `rejoin_hold`.
     contradictions.require(
         ("timing.rejoin_hold", timing.rejoin_hold),
         BoundComparison::AtLeast,

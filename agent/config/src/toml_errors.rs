@@ -51,8 +51,8 @@ struct ExpectedValue<'a> {
 }
 
 impl<'a> SerdeErrorKind<'a> {
-    /// Classifies a message. This also has to search the `expecting` texts of our own types (an exception to
-    /// STYLE 12), because Serde has no other way to report which type it expected.
+    /// Classifies a message. This also has to match on the `expecting` texts of this crate's types, because
+    /// Serde has no other way to report which type it expected.
     fn classify(message: &'a str) -> Self {
         if message.ends_with("a table that names the file of the secret")
             || message.ends_with("a table that names the file of the key")
@@ -108,9 +108,10 @@ impl ConfigReader<'_> {
             return self
                 .error_without_span(printable_prefix(&serde_message, MAX_SERDE_MESSAGE_CHARS), GENERIC_HINT);
         };
-        // The message has each key that it mentions between backticks.
+        // Serde encloses each key in backticks.
         let mut keys = serde_message.split('`').skip(1).step_by(2);
-        // The message is classified before it is shortened, because a long secret would push its end out.
+        // The message is classified before it is shortened, because shortening a message with a long secret
+        // would cut off the part that identifies the error.
         match SerdeErrorKind::classify(&serde_message) {
             SerdeErrorKind::InlineSecret => self.inline_secret_error(span),
             SerdeErrorKind::UnknownField => {

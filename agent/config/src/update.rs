@@ -9,7 +9,7 @@ use crate::error::ConfigError;
 use crate::setting::{Setting, SettingsTable};
 
 const DEFAULT_TIMEOUT: Duration = Duration::secs(3600);
-/// A large server tests its memory for minutes, and may install firmware.
+/// The default of `boot_timeout`. A large server tests its memory for minutes, and may install firmware.
 const DEFAULT_BOOT_TIMEOUT: Duration = Duration::secs(1800);
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
@@ -42,7 +42,7 @@ pub struct UpdateSettings {
     pub check_command: Option<Vec<String>>,
     /// Whether a host reboots afterwards.
     pub reboot_policy: RebootPolicy,
-    /// The time-out for each of the two commands, and for the replicas to catch up.
+    /// The timeout for each of the two commands, and for the replicas to catch up.
     pub timeout: Duration,
     /// How long a rebooted host may take to rejoin.
     pub boot_timeout: Duration,

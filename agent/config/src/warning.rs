@@ -164,8 +164,8 @@ impl Cluster {
         }
     }
 
-    /// Only hosts that register with a reserved storage can write to it, so each host needs its own device
-    /// for that storage.
+    /// Warns about each storage with SCSI reservations for which `host` has no `scsi` device. Without such a
+    /// device, the host does not register with the storage, and cannot write to it.
     fn add_reservation_warnings(&self, host: &Host, warnings: &mut Vec<String>) {
         let uses_reservation = |device: &&Device| device.kind.is_unfenced_by_own_host();
         let is_registered = |name: &String| {

@@ -1,8 +1,9 @@
-//! Reads `[watchdog]`, and derives the times that depend on the hardware watchdog (PROTOCOL, "The watchdog").
+//! Reads `[watchdog]`, and derives the times that depend on the hardware watchdog
+//! (`witness/proto/PROTOCOL.md`, "The watchdog").
 //!
 //! A host feeds its watchdog only while it has a quorum. After a long enough silence, the other hosts
 //! therefore know that it has been reset, without asking a fence device. A host whose watchdog has passed a
-//! test can use a shorter time-out, which makes that proof faster.
+//! test can use a shorter timeout, so that the other hosts need not wait as long.
 
 use std::path::PathBuf;
 
@@ -55,25 +56,27 @@ pub struct WatchdogSettings {
     /// Whether the watchdog keeps running while the host is frozen. Only then can it prove that the host is
     /// off.
     pub runs_while_frozen: bool,
-    /// Whether a watchdog counts as proof only on a machine that it has reset in a test.
+    /// Whether other hosts rely on a host's watchdog only after it has reset that host in a test.
     pub require_test: bool,
-    /// Whether the hosts are virtual machines that are never paused. Only then does an emulated watchdog
-    /// count as proof.
+    /// Whether the hosts are virtual machines that are never paused. Only then can other hosts rely on an
+    /// emulated watchdog.
     pub hosts_never_paused: bool,
 }
 
 impl WatchdogSettings {
-    /// Returns the silence after which a host has certainly been reset: `3 * timeout * (1 + drift) + margin`.
+    /// Returns how long a host must be silent before it has certainly been reset:
+    /// `3 * timeout * (1 + drift) + margin`.
     ///
-    /// One time-out ends in the reset. A freeze between the check of the quorum and the feed can add a second
-    /// one, and the kernel adds a third by feeding once more when a dead process's device is closed.
+    /// Up to three timeouts can pass. The agent may freeze for almost one timeout between checking its quorum
+    /// and feeding the watchdog. It may then die almost one timeout later, at which point the kernel closes
+    /// the device and feeds it once more. The third timeout ends in the reset.
     #[must_use]
     pub fn reset_bound(&self, drift: ClockDrift) -> Duration {
         Duration(drift.add_margin(self.timeout.times(3)).0.saturating_add(self.reset_margin.0))
     }
 
-    /// Returns the time-out for a device that has passed its test, or `None` if that would not make the proof
-    /// faster.
+    /// Returns the timeout for a device that has passed its test, or `None` if using it would not speed up a
+    /// failover.
     #[must_use]
     pub fn short_timeout(&self) -> Option<Duration> {
         let is_short_enough = self.device_timeout.0 <= self.timeout.0 / 2;
@@ -89,20 +92,20 @@ impl WatchdogSettings {
         }
     }
 
-    /// Returns how long a host is certain to survive the loss of its quorum, with either time-out.
+    /// Returns how long a host is certain to survive the loss of its quorum, with either timeout.
     #[must_use]
     pub fn tolerated_quorum_loss(&self) -> Duration {
         Duration(self.timeout.0 - self.timeout.0 / 4)
     }
 
-    /// Returns for how long after a check of the quorum a device with the short time-out is still fed.
+    /// Returns how long a device with the short timeout is still fed after the last successful quorum check.
     #[must_use]
     pub fn feed_window(&self, short_timeout: Duration, timing: &Timing) -> Duration {
         let window = self.tolerated_quorum_loss().0.saturating_sub(short_timeout.0);
         Duration(window.saturating_add(self.feed_interval(Some(short_timeout), timing).0))
     }
 
-    /// Like [`Self::reset_bound`], but for the short time-out: `(feed_window + 3 * short_timeout) * (1 +
+    /// Like [`Self::reset_bound`], but for the short timeout: `(feed_window + 3 * short_timeout) * (1 +
     /// drift) + margin`.
     #[must_use]
     pub fn short_reset_bound(&self, short_timeout: Duration, timing: &Timing) -> Duration {
@@ -120,8 +123,8 @@ impl WatchdogSettings {
         Duration(until_expiry.0.saturating_add(self.reset_margin.0))
     }
 
-    /// The ignored fields need not agree between hosts, because each host announces whether its watchdog
-    /// counts as proof, and which time-out it uses.
+    /// Adds the settings on which all hosts must agree to the configuration digest. The ignored fields may
+    /// differ, because each host announces whether its watchdog can be relied on, and which timeout it uses.
     pub(crate) fn write_digest(&self, canonical: &mut CanonicalHasher) {
         let Self {
             device: _,

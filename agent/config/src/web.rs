@@ -41,7 +41,8 @@ impl WebSettings {
             RawWeb::deserialize(Deserializer::from(document)).map_err(|error| reader.toml_error(&error))?;
         let listen = reader.read_listen_address(&raw.listen)?;
         let telemetry = raw.telemetry.as_ref().map(|raw| reader.read_telemetry(raw)).transpose()?;
-        // No earlier release has accepted such settings in this file, so they need not be tolerated.
+        // In `cluster.toml`, deferred errors are tolerated for compatibility with earlier releases. No
+        // release has accepted these mistakes in `web.toml`, so they are fatal here.
         if let Some(error) = deferred_errors.take().into_iter().next() {
             return Err(error);
         }

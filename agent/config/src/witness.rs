@@ -1,4 +1,4 @@
-//! Reads `[witness]`, which names the broker and the keys with which the hosts reach the witness.
+//! Reads `[witness]`, which configures how the hosts reach the witness, an external voter that breaks ties.
 
 use serde::Deserialize;
 use toml::Spanned;
@@ -32,7 +32,7 @@ pub struct WitnessSettings {
     /// The witness keys, at least one, and none of them a cluster key. The first key encrypts, and all of
     /// them decrypt.
     pub keys: Vec<KeyRef>,
-    /// User and password at the broker, if it asks for them.
+    /// The user name and password, if the broker requires them.
     pub login: Option<Login>,
 }
 

@@ -11,15 +11,15 @@ use crate::config_reader::{ConfigReader, SeenValues};
 use crate::error::ConfigError;
 use crate::workload::Workload;
 
-/// The subdirectory of an empty repository that is kept next to those of the guests.
+/// The subdirectory that holds an empty repository, next to the repositories of the guests.
 const MARKER_REPOSITORY: &str = ".palisade";
 
 /// The `[[backup]]` table that covers all virtual machines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AllGuestsBackup {
-    /// The settings that the backups of all guests share. Nothing is stored in the repositories given here. A
-    /// host opens them to verify the location and the password before it creates the repository of a new
+    /// The settings that the backups of all guests share. The repositories in these settings stay empty. A
+    /// host opens them only to verify the location and the password before it creates the repository of a new
     /// guest.
     pub settings: Backup,
     /// The workloads or domains to leave out. They need not exist, because a guest may have been removed.
@@ -50,7 +50,8 @@ impl AllGuestsBackup {
         })
     }
 
-    /// Whether the workload has a guest that is neither listed in `except` nor saved by one of the `others`.
+    /// Whether the workload has a guest that is neither listed in `except` nor saved by one of the backups in
+    /// `others`.
     fn covers(&self, workload: &Workload, others: &[Backup]) -> bool {
         workload.has_guest()
             && !self.except.iter().any(|name| has_workload_or_domain_name(workload, name))

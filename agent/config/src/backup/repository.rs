@@ -27,7 +27,7 @@ pub struct Repository {
     /// The location to pass to the tool. It never contains a password (SAFE-6).
     pub location: String,
     /// The location in the configuration file. With `guests = true`, each repository is in a subdirectory of
-    /// it.
+    /// this location.
     pub configured_location: String,
     /// The subdirectory of `configured_location`, if any.
     pub(super) folder: Option<String>,
@@ -61,8 +61,8 @@ impl Repository {
     }
 
     pub(super) fn with_folder(&self, folder: &str) -> Self {
-        let inner = Self { folder: Some(folder.to_owned()), ..self.clone() };
-        Self { location: inner.address_from_location(&self.configured_location), ..inner }
+        let with_folder = Self { folder: Some(folder.to_owned()), ..self.clone() };
+        Self { location: with_folder.address_from_location(&self.configured_location), ..with_folder }
     }
 }
 

@@ -1,5 +1,5 @@
 //! Reads `scrub` of a `[[backup]]`: a regular check of the live data, so that corruption is noticed while
-//! backups from before it still exist.
+//! uncorrupted backups still exist.
 
 use serde::Deserialize;
 use toml::Spanned;

@@ -102,7 +102,7 @@ pub(super) fn sole_guest_domain(workload: &Workload) -> Option<String> {
     Some(guest.domain.clone())
 }
 
-fn first_database(workload: &Workload) -> Option<Postgres> {
+fn first_postgres_part(workload: &Workload) -> Option<Postgres> {
     workload.parts.iter().find_map(|part| {
         if let PartKind::Postgres(database) = &part.kind { Some(database.clone()) } else { None }
     })
@@ -201,7 +201,7 @@ impl ConfigReader<'_> {
         workload: Option<&Workload>,
     ) -> Result<(BackupTool, RawRepository), ConfigError> {
         let RawPgBackRest { repository, password, environment, full_every } = table.get_ref();
-        let Some(database) = workload.and_then(first_database) else {
+        let Some(database) = workload.and_then(first_postgres_part) else {
             let help = "write a part such as postgres = \"15/main\" in the place of PostgreSQL's unit. `palisade replica setup` does that";
             return Err(self.error(table.span(), missing_part_message(name, "postgres"), help));
         };
@@ -284,8 +284,8 @@ impl ConfigReader<'_> {
         for text in raw.get_ref() {
             // Remove any trailing slash, as restic does in its snapshots.
             let path: PathBuf = self.read_absolute_path(text)?.components().collect();
-            let message = format!("the path `{}`", path.display());
-            self.check_unique(&mut seen, path, text.span(), &message, "write each path once")?;
+            let subject = format!("the path `{}`", path.display());
+            self.check_unique(&mut seen, path, text.span(), &subject, "write each path once")?;
         }
         // Drop nested paths, which are saved with their parent directory.
         let paths = || seen.iter().map(|(path, _)| path);

@@ -60,7 +60,7 @@ impl DeviceProperties for FenceAgent {
         self.effect == FenceEffect::Power && !reports_host_state
     }
 
-    /// The library of ClusterLabs' fence agents waits for the new state (`fence_action` in fencing.py).
+    /// ClusterLabs' fence agents wait for the new state before they exit (`fence_action` in fencing.py).
     fn verifies_own_commands(&self) -> bool {
         true
     }

@@ -24,7 +24,7 @@ const NAME_MAX: usize = 255;
 pub struct HaProxy {
     /// Where the load balancer's runtime API listens.
     pub socket: HaProxySocket,
-    /// The backend's name, which has no character that would end a command of the runtime API.
+    /// The backend's name, which contains no character that would terminate a runtime API command.
     pub backend: String,
     /// The server's name in the backend, with the same restriction on characters. No two hosts have the same
     /// server.

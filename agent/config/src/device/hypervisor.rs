@@ -16,7 +16,7 @@ use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::setting::Setting;
 
-/// Longer than any URI that libvirt documents.
+/// The maximum length of a libvirt URI. All documented URIs are much shorter.
 const URI_MAX: usize = 512;
 
 /// The hypervisor that runs a virtual host.

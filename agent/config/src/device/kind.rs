@@ -76,8 +76,8 @@ pub trait DeviceProperties {
         self.ssh().is_none()
     }
 
-    /// How long a fence waits for a reading while the connection stays open. `None` if the driver cannot tell
-    /// a slow device from a dead one.
+    /// How long a fence waits for the device to report its state while the connection stays open. `None` if
+    /// the driver cannot tell a slow device from a dead one.
     fn slowest_reading(&self) -> Option<Duration> {
         None
     }
@@ -87,7 +87,7 @@ pub trait DeviceProperties {
         Duration(0)
     }
 
-    /// Whether the device switches an outlet, so that its reading describes the outlet and not the host.
+    /// Whether the device switches an outlet, so that it reports the state of the outlet and not of the host.
     fn cuts_mains(&self) -> bool {
         false
     }
@@ -114,8 +114,7 @@ pub trait DeviceProperties {
         false
     }
 
-    /// If only a running agent can use the device, the reason that `palisade fence --direct` shows for
-    /// refusing.
+    /// Returns the reason why `palisade fence --direct` cannot use the device, if only a running agent can.
     fn agent_only_reason(&self) -> Option<&'static str> {
         None
     }
@@ -134,7 +133,7 @@ pub struct DeviceHints {
     pub success_message: &'static str,
 }
 
-/// The BMCs of servers need up to 20 s to power off.
+/// The default of `power_timeout` for BMCs, which need up to 20 s to power off.
 pub(super) const BMC_POWER_TIMEOUT: Duration = Duration::secs(30);
 
 /// Describes one kind of device: its settings, their defaults and their validation.
@@ -153,8 +152,8 @@ pub(crate) trait DeviceDefinition: DeviceProperties + Sized {
 
     fn from_raw(raw: &Self::Raw, context: &CheckContext<'_>) -> Result<Self, ConfigError>;
 
-    /// Adds the settings that must be the same on all hosts to the digest that the hosts compare. Secrets and
-    /// their locations are left out.
+    /// Adds the settings on which all hosts must agree to the configuration digest. Secrets and their
+    /// locations are left out.
     fn write_digest(&self, canonical: &mut CanonicalHasher);
 
     /// SAFE-4: finds settings with which two devices of this kind would switch the same thing.

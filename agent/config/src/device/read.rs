@@ -22,8 +22,8 @@ pub(crate) const DEVICES_MAX: usize = 128;
 /// The upper limit of `power_timeout`. After an unconfirmed power-off, a host is kept out of the cluster for
 /// that long.
 const POWER_TIMEOUT_MAX: Duration = Duration::secs(300);
-/// The upper limit of `min_off_time`, which delays every failover. No power supply can bridge a longer
-/// outage.
+/// The upper limit of `min_off_time`. No power supply can bridge a longer outage, so a larger value would
+/// only delay failovers.
 const MIN_OFF_TIME_MAX: Duration = Duration::secs(60);
 
 impl ConfigReader<'_> {
@@ -265,8 +265,8 @@ impl ConfigReader<'_> {
     }
 
     /// Checks that two devices of one host have the same effect if they share a level, and that they do not
-    /// isolate the host in two different ways. Hosts only tell each other that a host is isolated, so the
-    /// configuration must determine whether from storage or from the network.
+    /// isolate the host in two different ways. Hosts tell each other only that a host is isolated, and not
+    /// how. They rely on the configuration to know whether it has lost its storage or its network.
     fn check_compatible_effects(
         &self,
         earlier: &Device,
@@ -308,7 +308,7 @@ impl ConfigReader<'_> {
     }
 
     /// Checks that two devices that isolate one host agree on who restores its access: either the host itself
-    /// before it rejoins, or the coordinator.
+    /// before it rejoins, or the coordinator (the host that runs fences).
     fn check_same_unfencing_method(
         &self,
         earlier: &Device,
@@ -331,7 +331,8 @@ impl ConfigReader<'_> {
     }
 }
 
-/// Records where `deadline` and `retries` are written. A setting that is absent points at the device's name.
+/// Records where `deadline` and `retries` are written. For an absent setting, records the location of the
+/// device's name.
 fn record_timing_spans(device: &Device, raw: &CommonDeviceSettings, setting_spans: &mut SettingSpans) {
     for (setting, span) in [
         ("deadline", raw.deadline.as_ref().map(Spanned::span)),

@@ -58,8 +58,8 @@ pub struct Redfish {
 }
 
 impl Redfish {
-    /// How long Palisade waits for the power state at most. The clients sushy and libredfish use the same
-    /// limit.
+    /// The maximum time to wait for the BMC to report the power state. The clients sushy and libredfish use
+    /// the same limit.
     pub const SLOWEST_READING: Duration = Duration::secs(60);
 }
 

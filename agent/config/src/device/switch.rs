@@ -57,7 +57,8 @@ impl fmt::Display for SwitchPort {
     }
 }
 
-/// How to log in to an SNMP agent. `S` is where a secret is stored, or, in the driver, the secret itself.
+/// How to log in to an SNMP agent. `S` is the location of a secret in the configuration, and the secret
+/// itself in the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnmpLogin<S = SecretRef> {
     /// SNMPv2c with this community, which is sent unencrypted.

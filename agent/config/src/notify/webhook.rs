@@ -122,10 +122,10 @@ impl Webhook {
         if !self.template.is_empty() {
             return None;
         }
-        let by_url =
+        let format_from_url =
             if let MaybeSecret::Plain(url) = &self.url { Some(WebhookFormat::from_url(url)) } else { None };
-        let by_key = self.routing_key.as_ref().map(|_| WebhookFormat::PagerDuty);
-        self.format.or(by_key).or(by_url)
+        let format_from_routing_key = self.routing_key.as_ref().map(|_| WebhookFormat::PagerDuty);
+        self.format.or(format_from_routing_key).or(format_from_url)
     }
 
     pub(super) fn secrets(&self) -> Vec<(String, &SecretRef)> {

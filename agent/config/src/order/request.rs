@@ -190,7 +190,7 @@ pub enum OrderRequest {
 }
 
 /// An operator's statement that a host is off. The daemon has verified that the statement is recent, refers
-/// to the host's current incarnation, and has a valid signature if it is signed.
+/// to the current run of the host's agent, and has a valid signature if it is signed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifiedStatement {
     /// The full text and any signature, for the audit log.
@@ -317,7 +317,7 @@ fn with_target(target_host: Option<HostId>, reason: &str, ordered_by: &str) -> O
     OrderArguments { target_host, ..arguments(reason, ordered_by) }
 }
 
-/// A step of `palisade copy restart` or `palisade copy reload`.
+/// A step of `palisade replica restart` or `palisade replica reload`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaTask {
     /// See [`OrderKind::RestartReplica`].

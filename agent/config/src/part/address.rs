@@ -113,7 +113,7 @@ impl ConfigReader<'_> {
     ///
     /// OCF resource agents can add addresses too. An earlier release accepted a conflict there, so it is
     /// reported elsewhere, as a hazard that does not prevent the agent from starting.
-    pub(crate) fn refuse_taken_addresses(
+    pub(crate) fn reject_taken_addresses(
         &self,
         parts: &[Vec<RawPart<'_>>],
         hosts: &[Host],

@@ -26,7 +26,7 @@ impl Compose {
     /// The label by which both engines mark the containers of a project.
     pub const PROJECT_LABEL: &'static str = "com.docker.compose.project";
 
-    /// The folder that contains the file.
+    /// The directory that contains the Compose file.
     #[must_use]
     pub fn folder(&self) -> &Path {
         self.file.parent().unwrap_or(&self.file)

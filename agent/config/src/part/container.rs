@@ -33,8 +33,8 @@ impl ContainerEngine {
     }
 
     /// Builds the instructions for finding and stopping containers that were started without the agent. The
-    /// containers run if `ps --format <ps_format>` prints the line `running_output`. Unlike `inspect`, `ps`
-    /// fails only if the engine cannot answer.
+    /// containers are running if `ps --format <ps_format>` prints the line `running_output`. Unlike
+    /// `inspect`, `ps` fails only if the engine cannot answer.
     pub(super) fn hand_over_instructions(
         self,
         description: String,

@@ -22,7 +22,7 @@ pub(crate) struct ExclusiveResource {
     pub(crate) identity: Vec<String>,
     /// The description in error messages.
     pub(crate) description: String,
-    /// The type of the resource, as it is called in the hint that each workload needs its own.
+    /// The type of the resource in error messages, such as "container".
     pub(crate) kind_name: &'static str,
     /// Whether the name may refer to different resources on different hosts, as a device path may. Parts of
     /// one workload may share such a resource.

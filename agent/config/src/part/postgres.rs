@@ -16,7 +16,7 @@ pub struct Postgres {
     pub version: u32,
     /// The name, such as `main`.
     pub name: String,
-    /// Whether writes wait whenever no other host can store them.
+    /// Whether writes block while no standby is in sync.
     pub synchronous_strict: bool,
     /// How long the primary may be unable to write before it is killed.
     pub hang_timeout: Duration,
@@ -41,10 +41,11 @@ const MIN_VERSION: u32 = 15;
 impl Postgres {
     /// The default of `hang_timeout`.
     pub const DEFAULT_HANG_TIMEOUT: Duration = Duration::secs(10);
-    /// The primary is tested with one write per second, and the login for that write may take 3 s.
+    /// The lower limit of `hang_timeout`. The primary is tested with one write per second, and the login for
+    /// that write may take 3 s.
     const HANG_TIMEOUT_MIN: Duration = Duration::secs(5);
-    /// When the primary dies, a standby can lack quorum for a few seconds. A shorter timeout would expire in
-    /// that time, and prevent the standby from taking over.
+    /// The lower limit of `standby_timeout`. When the primary dies, a standby can lack quorum for a few
+    /// seconds. A shorter timeout would expire in that time, and prevent the standby from taking over.
     const STANDBY_TIMEOUT_MIN: Duration = Duration::secs(10);
 }
 

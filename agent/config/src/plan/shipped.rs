@@ -48,8 +48,9 @@ fn protect_guests_plan() -> Plan {
 /// Builds the plan that restores a workload. No step stops the workload, because the restore itself does
 /// that as late as possible, and rolls back if the workload does not answer afterwards.
 fn restore_plan(backup: &str, workload: &str) -> Plan {
-    // These steps differ from those of release 0.3 on purpose. A host with that release therefore halts the
-    // run, instead of restoring the newest backup in place of the chosen one.
+    // These steps deliberately differ from those of release 0.3, which always restores the newest backup. If
+    // a host with that release takes over the running plan, it notices the difference and stops, instead of
+    // restoring the wrong backup.
     let steps = vec![
         PlanStep::AskRestoreTime(backup.to_owned()),
         PlanStep::RestoreChosen(backup.to_owned()),
@@ -83,12 +84,12 @@ fn start_order(cluster: &Cluster) -> Vec<&Workload> {
     let mut remaining: Vec<&Workload> = cluster.workloads.iter().collect();
     remaining.sort_by_key(|workload| Reverse(workload.priority));
     let mut order: Vec<&Workload> = Vec::new();
-    while let Some(index) = remaining.iter().position(|workload| can_start_after(workload, &order)) {
+    while let Some(index) = remaining.iter().position(|workload| dependencies_are_started(workload, &order)) {
         order.push(remaining.remove(index));
     }
     order
 }
 
-fn can_start_after(workload: &Workload, started: &[&Workload]) -> bool {
+fn dependencies_are_started(workload: &Workload, started: &[&Workload]) -> bool {
     workload.start_after.iter().all(|id| started.iter().any(|earlier| earlier.id == *id))
 }

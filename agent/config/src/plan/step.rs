@@ -208,7 +208,7 @@ pub(super) struct RawStep {
     stop: Option<SpannedText>,
     start: Option<SpannedText>,
     #[serde(rename = "move")]
-    moved: Option<SpannedText>,
+    workload_to_move: Option<SpannedText>,
     to: Option<SpannedText>,
     drain: Option<SpannedText>,
     undrain: Option<SpannedText>,
@@ -250,7 +250,7 @@ impl ConfigReader<'_> {
         let candidates = [
             raw.stop.as_ref().map(|text| resolve_workload(text).map(PlanStep::Stop)),
             raw.start.as_ref().map(|text| resolve_workload(text).map(PlanStep::Start)),
-            raw.moved.as_ref().map(|text| {
+            raw.workload_to_move.as_ref().map(|text| {
                 let to = raw
                     .to
                     .as_ref()
@@ -292,7 +292,7 @@ impl ConfigReader<'_> {
             }),
             raw.ask.as_ref().map(|text| self.read_single_line(text).map(PlanStep::AskOperator)),
             raw.notify.as_ref().map(|text| {
-                if !context.has_channel {
+                if !context.has_plan_channel {
                     return Err(step_error(
                         "this message would reach no channel",
                         "add a [[notify]] that gets the event `plan`",
@@ -312,7 +312,8 @@ impl ConfigReader<'_> {
             || raw.timeout.is_some()
             || raw.on.is_some()
             || raw.beside.is_some();
-        if (has_program_setting && raw.run.is_none()) || (raw.to.is_some() && raw.moved.is_none()) {
+        if (has_program_setting && raw.run.is_none()) || (raw.to.is_some() && raw.workload_to_move.is_none())
+        {
             let message = "only `run` can have `done`, `undo`, `timeout`, `on` and `beside`, and only `move` can have `to`";
             return Err(step_error(message, "remove the setting from this step"));
         }

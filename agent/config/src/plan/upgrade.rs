@@ -6,7 +6,7 @@ use crate::cluster::Cluster;
 use crate::part::PartKind;
 use crate::workload::Workload;
 
-/// A subcommand of `palisade copy upgrade`. Every step is idempotent.
+/// A subcommand of `palisade replica upgrade`. Every step is idempotent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UpgradeStep {
     /// Check all hosts, and create an empty cluster of the new version on each.

@@ -13,13 +13,14 @@ use crate::sample::is_plausible_temperature;
 /// The limits above which a host is short of capacity, in thousandths.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Capacity {
-    /// The probe is degraded if more of the memory is in use.
+    /// The probe is degraded if memory usage exceeds this limit.
     pub memory: u32,
-    /// The probe is degraded if tasks spend more of their time waiting for the CPU, memory or I/O.
+    /// The probe is degraded if the share of time that tasks wait for the CPU, memory or I/O exceeds this
+    /// limit.
     pub pressure: u32,
-    /// The probe is degraded if more of a file system is in use.
+    /// The probe is degraded if the usage of a file system exceeds this limit.
     pub disk_degraded_permille: u32,
-    /// The probe fails if more of a file system is in use.
+    /// The probe fails if the usage of a file system exceeds this limit.
     pub disk_failed_permille: u32,
     /// A path on each file system to check.
     pub disks: Vec<PathBuf>,

@@ -11,7 +11,7 @@ pub enum ClusterProbe {
     FailoverCapacity,
     /// How many more hosts may fail before quorum is lost.
     QuorumMargin,
-    /// Whether this host has recently tested the fence devices of all other hosts with success.
+    /// Whether this host has recently verified that the fence devices of all other hosts work.
     FencePaths,
     /// Whether the witness answers.
     Witness,
@@ -50,7 +50,8 @@ impl ProbeDefinition for ClusterProbe {
     const NAME: &'static str = "cluster";
     const NAMES: &'static [&'static str] = &["fit", "quorum", "fence-paths", "witness", "configuration"];
 
-    /// A fault of the cluster is not a reason to move workloads away from this host.
+    /// Rejects `cause` and any `on_failure` except `report`, because a fault of the whole cluster is no
+    /// reason to move workloads away from this host.
     fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         if let Some(cause) = &context.common().cause {
             let message = "a probe that checks the cluster cannot have a `cause`";

@@ -56,7 +56,7 @@ mod tests {
 
     /// This test also fails if a new version of Rust escapes one of these characters differently.
     #[test]
-    fn texts_are_quoted_as_the_first_release_did() {
+    fn strings_are_quoted_as_in_the_first_release() {
         let sample = "a'\"\\\0\t\n\r\u{1}\u{7f} ä€日本🙂e\u{301}\u{a0}\u{200b}";
         let quoted = r#""a'\"\\\0\t\n\r\u{1}\u{7f} ä€日本🙂e\u{301}\u{a0}\u{200b}""#;
         assert_eq!([format_string(sample), format_path(Path::new(sample))], [quoted, quoted]);

@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_has_a_name_or_an_address() {
+    fn url_server_is_parsed_as_host_name_or_ip_address() {
         for (url, server, authority) in [
             ("https://Shop.example.org/x", "shop.example.org:443", "shop.example.org"),
             ("http://localhost:8080", "localhost:8080", "localhost:8080"),

@@ -101,8 +101,9 @@ impl ProbeDefinition for Job {
             ));
         }
         match (job.last_success_ago_ms, &job.warning) {
-            // A run in progress suppresses this failure. A host that has just taken over a workload still has
-            // the old result from the last time that it ran the workload.
+            // An overdue job does not fail while a run is in progress. Otherwise, a host that has just taken
+            // over a workload would raise an alarm, because its last success dates from when it last ran that
+            // workload.
             (Some(ms), _)
                 if ms > job.interval_ms.saturating_mul(MAX_INTERVALS_WITHOUT_SUCCESS)
                     && job.progress.is_none() =>

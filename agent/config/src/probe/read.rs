@@ -256,8 +256,8 @@ impl ConfigReader<'_> {
         }
 
         let Probe { name, interval: every, timeout, .. } = &*probe;
-        // A fault that affects all hosts must become visible on all of them before one host acts on it. A
-        // timeout longer than the interval could delay that.
+        // Before a host drains or fences itself, the other hosts must have had time to detect the same fault.
+        // A timeout longer than the interval could delay their detection.
         if timeout > every {
             let span = common.timeout.as_ref().map_or_else(|| raw.kind_settings.span(), Spanned::span);
             let message =
@@ -329,7 +329,8 @@ impl ConfigReader<'_> {
         match &common.on_failure {
             Some(text) => probe.on_failure = self.read_failure_policy(text)?,
             None if matches!(probe.kind, ProbeKind::Bmc(_)) => {
-                // The first release took this default from `[health]`, and the digest must not change.
+                // The first release took this default from `[health]`, and the configuration digest must stay
+                // compatible with that release.
                 probe.digest_policy = Some(probe.level.select(health.on_failure));
             }
             None => {}

@@ -44,11 +44,11 @@ impl UpsStatus<'_> {
     /// Returns the reasons, if any, why a host can no longer rely on this UPS.
     pub fn failures(self) -> impl Iterator<Item = &'static str> {
         // A low battery is ignored while there is mains power, because it is normal during recharging.
-        let is_empty = self.has_flag("OB") && self.has_flag("LB") && !self.is_calibrating();
+        let is_battery_low = self.has_flag("OB") && self.has_flag("LB") && !self.is_calibrating();
         let conditions = [
             (self.has_flag("FSD"), CUTS_POWER),
             (self.has_flag("OFF"), "the output of the UPS is off"),
-            (is_empty, "the battery of the UPS is low"),
+            (is_battery_low, "the battery of the UPS is low"),
         ];
         conditions.into_iter().filter(|(applies, _)| *applies).map(|(_, reason)| reason)
     }
@@ -61,7 +61,7 @@ impl UpsStatus<'_> {
 
     /// Whether the battery discharges although the UPS does not report `OB`. Some models report `OL DISCHRG`
     /// on battery (see `onlinedischarge` in usbhid-ups(8)), and `upsmon` then never shuts the host down.
-    fn is_discharging_unnoticed(self) -> bool {
+    fn is_discharging_without_ob_flag(self) -> bool {
         self.has_flag("DISCHRG") && !self.has_flag("OB") && !self.is_calibrating()
     }
 }
@@ -71,9 +71,9 @@ impl UpsStatus<'_> {
 pub struct Upsc {
     /// The UPS's name for `upsc`: `NAME[@HOST[:PORT]]`.
     pub ups: String,
-    /// The probe fails if the battery's charge is lower.
+    /// The probe fails if the battery's charge is below this percentage.
     pub min_charge_percent: Option<u32>,
-    /// The probe fails if the battery's remaining runtime is shorter.
+    /// The probe fails if the battery's remaining runtime is shorter than this.
     pub min_runtime: Option<Duration>,
 }
 
@@ -139,13 +139,13 @@ impl ProbeDefinition for Upsc {
             .filter(|(flag, _)| ups.has_flag(flag))
             .map(|(_, reason)| (*reason).to_owned())
             .collect();
-        if ups.is_discharging_unnoticed() {
+        if ups.is_discharging_without_ob_flag() {
             degraded.push("the battery of the UPS discharges, although the UPS reports mains".to_owned());
         }
 
         for (variable, minimum, unit) in [
             (CHARGE, self.min_charge_percent.map(f64::from), "%"),
-            // The cast is exact: a setting has at most a day.
+            // The cast is exact, because the runtime is at most a day.
             (RUNTIME, self.min_runtime.map(|runtime| runtime.0 as f64 / 1000.0), "s"),
         ] {
             let Some(minimum) = minimum else { continue };

@@ -66,7 +66,7 @@ fn backup_adds_probes_without_changing_the_digest() {
 
 #[test]
 fn schedule_is_displayed_in_words() {
-    for (settings, description, longest_h) in [
+    for (settings, description, longest_gap_hours) in [
         ("every = \"90min\"", "every 90 minutes", 1),
         ("at = \"2:00\"", "every day at 02:00", 24),
         (
@@ -79,7 +79,7 @@ fn schedule_is_displayed_in_words() {
         let schedule = parse_with_edit("every = \"1h\"", settings).unwrap().backups.remove(0).schedule;
         assert_eq!(
             (schedule.to_string().as_str(), schedule.longest_gap().0 / 3_600_000),
-            (description, longest_h)
+            (description, longest_gap_hours)
         );
     }
 }

@@ -61,10 +61,10 @@ fn parts_have_checks_of_their_own() {
     assert_eq!(checks.collect::<Vec<_>>(), [(0, Duration::secs(300)), (1, Duration::secs(20))]);
 }
 
-/// The short stop timeout applies only if the failed check identifies the hung service. Storage and addresses
-/// that start before that service are not restarted.
+/// The short stop timeout applies only if the failed check identifies the hung service. Storage and address
+/// parts that are listed before that service are not restarted.
 #[test]
-fn only_an_identified_hung_service_is_stopped_early() {
+fn short_stop_timeout_applies_only_if_the_hung_part_is_known() {
     let check = "check = { tcp = \"127.0.0.1:80\" }";
     let mount = "{ ocf = \"heartbeat:Filesystem\" }";
     let address = "{ address = \"10.0.0.50/24\" }";
@@ -85,7 +85,7 @@ fn only_an_identified_hung_service_is_stopped_early() {
         let dns = cluster.workload(WorkloadId(7)).unwrap();
         let actual = (
             dns.checks().next().unwrap().first_part_to_restart,
-            dns.hung_stop_timeout(first_restarted).map(|stop_timeout_ms| stop_timeout_ms.0),
+            dns.hung_stop_timeout(first_restarted).map(|timeout| timeout.0),
         );
         assert_eq!(actual, (first_restarted, stop_timeout_ms), "{workload}");
     }

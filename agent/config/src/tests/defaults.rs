@@ -1,4 +1,4 @@
-//! Checks that the defaults in the reference are the ones that the parser applies.
+//! Checks that the defaults documented in the settings reference are the ones that the parser applies.
 //!
 //! A literal default, such as `10min`, needs no test of its own: a file that omits the setting must parse to
 //! the same cluster as a file that contains the default. Any other default needs an entry in [`entries`].

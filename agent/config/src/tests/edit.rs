@@ -121,7 +121,7 @@ fn a_value_is_changed_in_place() {
 
 /// Removing a host removes it from every list, and removes any probe that ran only on that host.
 #[test]
-fn no_list_keeps_a_removed_host() {
+fn removed_host_is_deleted_from_all_lists() {
     let [a, b] = ['a', 'b'].map(host);
     let probe = |name: &str, on: &str| {
         format!("\n[[probe]]\nname = \"{name}\"\nkind = \"tcp\"\naddress = \"10.0.0.9:80\"\non = {on}\n")
@@ -173,7 +173,7 @@ fn a_part_is_replaced_in_place() {
 }
 
 #[test]
-fn a_part_is_added_after_one_that_is_replaced() {
+fn one_edit_can_add_a_part_and_replace_another() {
     let hosts = [host('a'), host('b')].join("\n");
     let workload = |part: &str| {
         format!(

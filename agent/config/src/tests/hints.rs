@@ -161,7 +161,7 @@ fn replication_slower_than_max_loss_gets_a_warning() {
 }
 
 #[test]
-fn the_first_of_sixty_thousand_unknown_keys_is_named() {
+fn error_reports_the_first_of_many_unknown_keys() {
     let keys: Vec<String> = (0..60_000).rev().map(|number| format!("k{number}=1")).collect();
     for header in ["", "[cluster]\n"] {
         let error = crate::Cluster::parse(&format!("{header}{}", keys.join("\n")), "t").unwrap_err();

@@ -10,7 +10,7 @@ const DELAY: &str = "[timing]\nfence_delay = \"10s\"\n";
 const WATCHDOG: &str = "[watchdog]\ndevice = \"/dev/watchdog0\"\nruns_while_frozen = true\n";
 
 /// Returns a configuration of three hosts with this number of links each.
-fn host_tables(links: usize) -> String {
+fn base_config(links: usize) -> String {
     let mut text = "[cluster]\nname = \"t\"\nkeys = [ { id = 1, file = \"/k\" } ]\n".to_owned();
     for id in 1..=3 {
         let links: Vec<String> = (0..links).map(|network| format!("10.{network}.0.{id}:7411")).collect();
@@ -26,7 +26,7 @@ fn parse(text: &str) -> Cluster {
 }
 
 fn cluster(links: usize, watchdog: &str, timing: &str) -> Cluster {
-    parse(&format!("{}{watchdog}{DELAY}{timing}\n", host_tables(links)))
+    parse(&format!("{}{watchdog}{DELAY}{timing}\n", base_config(links)))
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn only_independent_links_shorten_grace() {
 }
 
 #[test]
-fn the_digest_changes_only_with_the_timing() {
+fn independent_links_affects_the_digest_only_through_grace() {
     let digest = |timing| cluster(2, WATCHDOG, timing).digest();
     assert_eq!(digest("independent_links = true"), digest(""));
     assert_eq!(digest("independent_links = false"), digest("grace = \"63s\""));
@@ -64,19 +64,19 @@ fn the_digest_changes_only_with_the_timing() {
 
 #[test]
 fn implicitly_shortening_grace_is_reported_as_a_protection_loss() {
-    let assumed = cluster(2, WATCHDOG, "");
+    let with_implicit_short_grace = cluster(2, WATCHDOG, "");
     for before in [cluster(2, "", ""), cluster(1, WATCHDOG, "")] {
-        let losses = before.protection_losses(&assumed);
+        let losses = before.protection_losses(&with_implicit_short_grace);
         assert!(losses.len() == 1 && losses[0].contains("independent_links = false"), "{losses:?}");
         assert_eq!(before.protection_losses(&cluster(2, WATCHDOG, "independent_links = true")), [""; 0]);
     }
-    assert_eq!(assumed.protection_losses(&assumed), [""; 0]);
-    assert!(cluster(2, "", "").differs_only_in_watchdog(&assumed));
+    assert_eq!(with_implicit_short_grace.protection_losses(&with_implicit_short_grace), [""; 0]);
+    assert!(cluster(2, "", "").differs_only_in_watchdog(&with_implicit_short_grace));
 }
 
 #[test]
 fn the_editor_adds_the_setting_in_every_toml_syntax() {
-    let rest = host_tables(2) + WATCHDOG;
+    let rest = base_config(2) + WATCHDOG;
     for text in [
         format!("{DELAY}{rest}"),
         format!("{DELAY}{rest}").replace('\n', "\r\n"),

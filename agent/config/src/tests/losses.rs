@@ -3,9 +3,9 @@
 use super::*;
 
 /// Parses the valid configuration after replacing the first text of each pair with the second.
-fn parse_with_edits(changes: &[(&str, &str)]) -> Cluster {
+fn parse_with_edits(edits: &[(&str, &str)]) -> Cluster {
     let mut text = VALID_CONFIG.to_owned();
-    for (from, to) in changes {
+    for (from, to) in edits {
         assert!(text.contains(from), "the sound text has no {from:?}");
         text = text.replacen(from, to, 1);
     }
@@ -23,7 +23,7 @@ fn each_kind_of_protection_loss_is_reported() {
     let host_c = section("[[host]]\nid = 2", "[[device]]");
     let witness = section("[witness]", "[fencing]");
     // An empty expectation means that no loss is reported.
-    for (changes, expected) in [
+    for (edits, expected) in [
         (&[("budget = 2", "mode = \"shadow\"")][..], "shadow mode begins: "),
         (&[("runs_while_frozen = true", "runs_while_frozen = false")], "the watchdogs no longer prove "),
         (
@@ -40,7 +40,7 @@ fn each_kind_of_protection_loss_is_reported() {
         (&[("priority = 10", "priority = 11")], ""),
         (&[(host_c, ""), ("hosts = [\"a\", \"b\", \"c\"]", "hosts = [\"a\", \"b\"]")], ""),
     ] {
-        let new = parse_with_edits(changes);
+        let new = parse_with_edits(edits);
         let losses = valid_cluster().protection_losses(&new);
         assert!(losses.len() == usize::from(!expected.is_empty()), "{losses:?}");
         assert!(losses.iter().all(|loss| loss.starts_with(expected)), "{losses:?}");

@@ -33,7 +33,7 @@ device = [
 probe = [ { name = "ready", kind = "http", url = "http://10.0.0.9/" } ]
 "#;
 
-/// Extensions of [`BASE`] that some examples need, but that would conflict with other examples.
+/// Additions to [`BASE`] that some examples need, but that would conflict with other examples.
 const ADDITIONS: [&str; 2] = [
     r#"
 telemetry = { broker = "mqtt://10.0.0.9" }
@@ -135,7 +135,7 @@ fn files_with_settings(file: &Table, header: &str, example: &Table) -> Vec<Table
 }
 
 /// Returns the error of each file, or `None` if at least one file loads.
-fn errors(files: &[Table]) -> Option<Vec<String>> {
+fn errors_if_none_loads(files: &[Table]) -> Option<Vec<String>> {
     files.iter().map(|file| load(file).err()).collect()
 }
 
@@ -166,7 +166,7 @@ fn every_example_of_the_manual_loads() {
         for example in toml_blocks(&page) {
             count += 1;
             let files = candidate_files(example, &earlier);
-            if let Some(errors) = errors(&files) {
+            if let Some(errors) = errors_if_none_loads(&files) {
                 failures.push(format!("{}:\n{example}{:?}", path.display(), errors.first()));
             }
             earlier.extend(files.into_iter().find(|file| load(file).is_ok()));
@@ -178,7 +178,7 @@ fn every_example_of_the_manual_loads() {
 /// Checks inline settings such as `budget = 2`. If the sentence mentions table headers, the setting must be
 /// valid in one of those tables.
 #[test]
-fn every_setting_in_a_sentence_of_the_manual_loads() {
+fn every_inline_setting_in_the_manual_loads() {
     let pages = pages();
     let base = merged_with(&Table::new(), BASE);
     let examples = pages.iter().flat_map(|(_, page)| toml_blocks(page));

@@ -104,7 +104,7 @@ fn safe_1_one_resource_in_two_notations_is_a_hazard() {
 
 /// These hazards block no workload, so that an upgrade does not change what the cluster runs.
 #[test]
-fn unsplit_commands_and_inline_secrets_are_hazards() {
+fn arguments_in_program_paths_and_inline_secrets_are_hazards() {
     let command = |start: &str| {
         format!("command = {{ start = [{start}], stop = [\"/s\", \"stop\"], status = [\"/s\", \"status\"] }}")
     };

@@ -75,7 +75,7 @@ fn probe_settings_override_the_defaults_of_its_level() {
 /// Hosts must agree on the probes that can drain or fence a host. A probe that only reports may differ
 /// between hosts.
 #[test]
-fn only_probes_that_act_change_the_digest() {
+fn report_only_probes_do_not_change_the_digest() {
     let digest = |settings: &str| parse(settings).unwrap().digest();
     let gateway_probe =
         |settings: &str| probe(&format!("kind = \"gateway\"\naddress = \"10.0.0.1\"\n{settings}"));
@@ -98,7 +98,7 @@ fn only_probes_that_act_change_the_digest() {
 /// The digest of these probes must never change, because hosts with different releases have to form one
 /// cluster.
 #[test]
-fn every_kind_keeps_its_digest() {
+fn digest_of_each_probe_kind_is_stable() {
     let kinds = [
         "kind = \"process\"\nprocess = \"libvirtd\"",
         "kind = \"unit\"\nunit = \"nfs.service\"\nlevel = \"l2\"",
@@ -162,7 +162,7 @@ fn probes_with_one_cause_share_an_announced_id() {
     );
 }
 
-/// The parsed settings are compared in the form in which they enter the digest.
+/// The test compares the text that the parsed settings contribute to the digest.
 #[test]
 fn settings_of_each_kind_are_parsed() {
     for (written, kind) in [
@@ -199,8 +199,8 @@ fn settings_of_each_kind_are_parsed() {
     assert!(!custom.probes.iter().any(|probe| probe.name == "capacity"));
 }
 
-/// Each example in the reference must be valid. An invalid value, a table, must be rejected, which proves
-/// that the setting is really read.
+/// Each example in the reference must be valid. The test also sets each setting to a table, which must be
+/// rejected. This proves that the setting is not ignored.
 #[test]
 fn reference_examples_of_each_kind_are_valid() {
     for kind in crate::probe::KINDS {
@@ -223,7 +223,7 @@ fn reference_examples_of_each_kind_are_valid() {
 /// In the first release, a failed BMC probe drained the host by default. The default is now to report, but
 /// the digest must stay the same so that both releases can form one cluster.
 #[test]
-fn a_probe_of_the_bmc_reports_and_keeps_its_digest() {
+fn bmc_probe_defaults_to_report_without_changing_the_digest() {
     let with_bmc_probe = |settings: &str| parse(&probe(&format!("kind = \"bmc\"{settings}"))).unwrap();
     let by_default = with_bmc_probe("");
     let drains = with_bmc_probe("\non_failure = \"drain\"");
@@ -329,7 +329,7 @@ fn cluster_probes_only_report() {
 
 /// A memory size needs a unit, and is `None` if the setting is absent.
 #[test]
-fn memory_is_read() {
+fn memory_sizes_are_parsed_and_validated() {
     let parse_with = |host: &str, workload: &str| {
         let text = VALID_CONFIG
             .replacen("links = [\"10.77.1.1:7411\"]", &format!("links = [\"10.77.1.1:7411\"]\n{host}"), 1)

@@ -16,9 +16,9 @@ fn broker_tls_settings_must_be_complete() {
         let cluster = parse_with(broker, extra).unwrap_or_else(|error| panic!("{error}"));
         cluster.witness.as_ref().map(|witness| witness.broker.clone()).unwrap()
     };
-    let plain = broker("mqtts://broker.lan", ca);
-    assert_eq!((plain.to_string().as_str(), plain.port), ("mqtts://broker.lan:8883", 8883));
-    let tls = plain.tls.as_ref().unwrap();
+    let with_ca = broker("mqtts://broker.lan", ca);
+    assert_eq!((with_ca.to_string().as_str(), with_ca.port), ("mqtts://broker.lan:8883", 8883));
+    let tls = with_ca.tls.as_ref().unwrap();
     assert_eq!((tls.ca.as_path(), tls.client_identity()), (std::path::Path::new("/c"), None));
     let with_client_certificate = broker("mqtts://10.0.0.9:9000", &format!("{ca}{certificate}{key}"));
     let (path, secret) = with_client_certificate.tls.as_ref().and_then(BrokerTls::client_identity).unwrap();
@@ -71,9 +71,9 @@ fn signed_orders_need_a_broker_and_operators() {
         parse_with(&format!("{broker}{anna}{bert}[orders]\ntwo_operators = [\"fence\", \"disarm\"]\n"));
     let enabled = enabled.unwrap_or_else(|error| panic!("{error}"));
     let orders = enabled.signed_orders.as_ref().unwrap();
-    let needed = [OrderKind::Fence, OrderKind::Disarm, OrderKind::Unfence, OrderKind::Stop]
+    let signature_counts = [OrderKind::Fence, OrderKind::Disarm, OrderKind::Unfence, OrderKind::Stop]
         .map(|kind| orders.required_signatures(kind));
-    assert_eq!(needed, [2, 2, 1, 1]);
+    assert_eq!(signature_counts, [2, 2, 1, 1]);
     for (extra, expected) in [
         (format!("{anna}[orders]\n"), "needs [telemetry]"),
         (format!("{broker}[orders]\n"), "needs an [[operator]]"),
@@ -115,8 +115,8 @@ fn telemetry_spool_size_is_parsed_and_validated() {
     assert_eq!(bytes(""), Ok(Some(64 << 20)));
     assert_eq!(bytes("spool = \"16MiB\""), Ok(Some(16 << 20)));
     // Telemetry has no effect on the safety of the cluster, so the digest does not contain it.
-    let plain = Cluster::parse(VALID_CONFIG, "f").map(|cluster| cluster.digest());
-    assert_eq!(parse_with("spool = \"16MiB\"").map(|cluster| cluster.digest()), plain);
+    let digest_without_telemetry = Cluster::parse(VALID_CONFIG, "f").map(|cluster| cluster.digest());
+    assert_eq!(parse_with("spool = \"16MiB\"").map(|cluster| cluster.digest()), digest_without_telemetry);
     for (spool, expected) in [("64", "`64` is not a valid size"), ("64KiB", "`64KiB` is out of range")] {
         let error = parse_with(&format!("spool = \"{spool}\"")).unwrap_err().to_string();
         assert!(error.contains(expected) && error.contains("\"1MiB\" to \"4GiB\""), "{error}");

@@ -19,22 +19,22 @@ const PARSER_JARGON: [&str; 8] =
 /// separators and plural are added too.
 fn typos(word: &str) -> BTreeSet<String> {
     let letters: Vec<char> = word.chars().collect();
-    let keys = ["qwertyuiop", "asdfghjkl", "zxcvbnm", "1234567890"];
+    let keyboard_rows = ["qwertyuiop", "asdfghjkl", "zxcvbnm", "1234567890"];
     let neighbour = |letter: char| {
-        let row = keys.iter().find(|row| row.contains(letter))?;
+        let row = keyboard_rows.iter().find(|row| row.contains(letter))?;
         let index = row.find(letter)?;
         row.chars().nth(if index == 0 { 1 } else { index - 1 })
     };
     let mut typos = BTreeSet::new();
     for (index, letter) in letters.iter().copied().enumerate() {
-        let mut other = letters.clone();
+        let mut typo = letters.clone();
         match (index + word.len()) % 4 {
-            0 => drop(other.remove(index)),
-            1 => other.insert(index, letter),
-            2 if index + 1 < letters.len() => other.swap(index, index + 1),
-            _ => other[index] = neighbour(letter).unwrap_or('x'),
+            0 => drop(typo.remove(index)),
+            1 => typo.insert(index, letter),
+            2 if index + 1 < letters.len() => typo.swap(index, index + 1),
+            _ => typo[index] = neighbour(letter).unwrap_or('x'),
         }
-        typos.insert(other.into_iter().collect());
+        typos.insert(typo.into_iter().collect());
     }
     typos.insert(word.to_uppercase());
     typos.insert(word.replace('_', "-"));
@@ -62,9 +62,9 @@ fn with_line(table: &SettingsTable, line: &str) -> (String, usize) {
     (text, number)
 }
 
-/// Parses `text`, and describes the problem unless the error points at `line` and suggests one of
-/// `suggestions`.
-fn error_problem(text: &str, line: usize, suggestions: &[&str]) -> Option<String> {
+/// Checks that the error for `text` points at `line`, and contains one of `suggestions`. Returns a
+/// description of the failure, or `None` if the check passes.
+fn check_error_message(text: &str, line: usize, suggestions: &[&str]) -> Option<String> {
     let error = match Cluster::parse(text, "f") {
         Err(error) => error,
         Ok(cluster) => match cluster.hazards.first() {
@@ -104,7 +104,7 @@ fn misspelt_setting_gets_a_suggestion() {
         for setting in table.settings {
             for typo in typos(setting.name).into_iter().filter(|typo| !known.contains(&typo.as_str())) {
                 let (text, line) = with_line(&table, &format!("{typo} = {}", setting.example));
-                failures.extend(error_problem(&text, line, &[&format!("`{}`", setting.name)]));
+                failures.extend(check_error_message(&text, line, &[&format!("`{}`", setting.name)]));
             }
         }
     }
@@ -164,7 +164,7 @@ fn misspelt_keyword_gets_a_suggestion() {
                     };
                     let (text, line) =
                         with_line(&table, &format!("{required_lines}{} = {value}", setting.name));
-                    failures.extend(error_problem(
+                    failures.extend(check_error_message(
                         &text,
                         line,
                         &[&format!("\"{word}\""), &format!("`{word}`")],
@@ -221,7 +221,7 @@ fn malformed_value_gets_a_suggestion() {
             for malformed in malformed_lines(setting).into_iter().filter(|line| !line.starts_with("at = [")) {
                 let (text, line) = with_line(&table, &malformed);
                 failures.extend(
-                    error_problem(&text, line, &[&format!("{} = {}", setting.name, setting.example)])
+                    check_error_message(&text, line, &[&format!("{} = {}", setting.name, setting.example)])
                         .map(|problem| format!("{malformed}\n{problem}")),
                 );
             }
@@ -231,7 +231,7 @@ fn malformed_value_gets_a_suggestion() {
 }
 
 #[test]
-fn the_name_and_the_brackets_of_a_table_are_corrected() {
+fn malformed_table_header_gets_a_suggestion() {
     let mut failures = Vec::new();
     for table in tables().filter(|table| table.applies_to_kinds.is_empty()) {
         let name = table.header.trim_matches(['[', ']']);
@@ -244,12 +244,13 @@ fn the_name_and_the_brackets_of_a_table_are_corrected() {
         for header in
             names.chain(brackets.map(|form| form.replace("{}", name))).filter(|header| header != table.header)
         {
-            let suggestion_text = &table.settings[0];
+            let first_setting = &table.settings[0];
             let (text, line) =
-                with_line(&table, &format!("{} = {}", suggestion_text.name, suggestion_text.example));
+                with_line(&table, &format!("{} = {}", first_setting.name, first_setting.example));
             let text = text.replacen(&format!("{}\n", table.header), &format!("{header}\n"), 1);
             failures.extend(
-                error_problem(&text, line - 1, &[table.header]).map(|problem| format!("{header}\n{problem}")),
+                check_error_message(&text, line - 1, &[table.header])
+                    .map(|problem| format!("{header}\n{problem}")),
             );
         }
     }
@@ -333,7 +334,9 @@ fn typo_in_a_nested_value_is_reported_at_its_line() {
     ] {
         assert!(super::VALID_CONFIG.contains(from), "{from}");
         let text = super::VALID_CONFIG.replacen(from, to, 1);
-        failures.extend(error_problem(&text, line, &[suggestion]).map(|problem| format!("{to}\n{problem}")));
+        failures.extend(
+            check_error_message(&text, line, &[suggestion]).map(|problem| format!("{to}\n{problem}")),
+        );
     }
     assert_no_failures(failures);
 }
@@ -380,7 +383,7 @@ fn errors_never_quote_a_secret() {
 /// Differences between editors and operating systems, such as line endings, must not matter.
 #[test]
 fn whitespace_and_encoding_variants_parse_identically() {
-    let clean = Cluster::parse(super::VALID_CONFIG, "f").unwrap();
+    let expected = Cluster::parse(super::VALID_CONFIG, "f").unwrap();
     for (saved, text) in [
         ("with a byte-order mark", format!("\u{feff}{}", super::VALID_CONFIG)),
         ("with CRLF", super::VALID_CONFIG.replace('\n', "\r\n")),
@@ -390,7 +393,7 @@ fn whitespace_and_encoding_variants_parse_identically() {
         ("with single quotation marks", super::VALID_CONFIG.replace('"', "'")),
         ("without a last newline", super::VALID_CONFIG.trim_end().to_owned()),
     ] {
-        let read = Cluster::parse(&text, "f").unwrap_or_else(|error| panic!("{saved}: {error}"));
-        assert_eq!(read, clean, "{saved}");
+        let parsed = Cluster::parse(&text, "f").unwrap_or_else(|error| panic!("{saved}: {error}"));
+        assert_eq!(parsed, expected, "{saved}");
     }
 }

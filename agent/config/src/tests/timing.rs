@@ -25,7 +25,7 @@ fn default_suspect_follows_lease_and_drift() {
 }
 
 #[test]
-fn without_a_watchdog_its_inequalities_do_not_apply() {
+fn watchdog_timing_limits_apply_only_with_a_watchdog() {
     let text = VALID_CONFIG.replacen(
         "[watchdog]\ndevice = \"/dev/watchdog0\"\ntimeout = \"10s\"\nruns_while_frozen = true\n",
         "restart_hold = \"30s\"\n",
@@ -37,7 +37,7 @@ fn without_a_watchdog_its_inequalities_do_not_apply() {
 /// SAFE-10: these timeouts could stop the workloads of a healthy host, or get it fenced. An earlier release
 /// accepted them, so they are hazards: an agent still starts with them, but `check config` rejects them.
 #[test]
-fn times_that_harm_healthy_hosts_are_hazards() {
+fn timeouts_that_endanger_healthy_hosts_are_hazards() {
     let witness_table = "[witness]\nbroker = \"mqtt://10.0.0.9:1883\"\nkeys = [ { id = 1, file = \"/etc/palisade/witness.key\" } ]\n";
     let slow_suspect_message = "timing.suspect (3500 ms) must be less than timing.lease + timing.grace - 3*timing.heartbeat - timing.broker_round_trip = 3200 ms";
     for (from, to, expected) in [

@@ -79,9 +79,9 @@ impl Workload {
         if part.stop_timeout.is_some() {
             return None;
         }
-        let is_only_suspect = self.parts.iter().filter(|part| may_hang(part)).count() == 1;
+        let is_only_part_that_may_hang = self.parts.iter().filter(|part| may_hang(part)).count() == 1;
         let failed_own_check = part.check.is_some() && self.check.is_none();
-        if is_only_suspect || failed_own_check { Some(HUNG_SERVICE_STOP_TIMEOUT) } else { None }
+        if is_only_part_that_may_hang || failed_own_check { Some(HUNG_SERVICE_STOP_TIMEOUT) } else { None }
     }
 }
 

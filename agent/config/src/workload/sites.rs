@@ -104,11 +104,11 @@ impl ConfigReader<'_> {
         workload: &Workload,
         sites: &[Site],
     ) -> Result<bool, ConfigError> {
-        let may_lose_writes = workload.replicates_async && workload.max_data_loss == Duration(0);
-        let Some(text) = &raw.other_site else { return Ok(may_lose_writes) };
+        let may_exceed_max_loss = workload.replicates_async && workload.max_data_loss == Duration(0);
+        let Some(text) = &raw.other_site else { return Ok(may_exceed_max_loss) };
         let stays = self.read_choice(text, "`other_site`", &[("auto", false), ("operator", true)])?;
         self.require_sites("other_site", Some(text), sites)?;
-        if may_lose_writes && !stays {
+        if may_exceed_max_loss && !stays {
             let message = format!(
                 "workload `{}` cannot start at the other site by itself, because the replica there may lack the last writes",
                 workload.name

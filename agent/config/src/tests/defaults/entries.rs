@@ -411,7 +411,7 @@ fn part_timeouts() -> [Entry; 2] {
         "60s. 5s for `address`, 30s for `drbd`, and 5min for `libvirt`. For `systemd`, `ocf` and containers, the stop time-out of the unit, the resource agent or the container",
     );
     for kind in part::KINDS {
-        // `None` leaves the time-out to the unit, the resource agent or the container.
+        // `None` leaves the timeout to the unit, the resource agent or the container.
         let (expected_start, expected_stop) = match kind.name {
             "command" => (Some("'30s'"), Some("'60s'")),
             "address" => (Some("'5s'"), Some("'5s'")),

@@ -110,7 +110,7 @@ fn two_hosts_cannot_share_an_outlet() {
 }
 
 #[test]
-fn a_fence_agent_that_may_switch_an_outlet_has_a_min_off_time() {
+fn min_off_time_defaults_to_five_seconds_for_outlet_agents() {
     let table = [
         ("agent = \"fence_apc\"", 5),
         ("agent = \"/opt/fence_own_pdu\"", 5),

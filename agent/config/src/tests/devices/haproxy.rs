@@ -82,7 +82,7 @@ fn invalid_haproxy_settings_are_rejected() {
 
 /// SAFE-4: if two hosts shared a server, fencing one would disable the other.
 #[test]
-fn a_server_belongs_to_one_device() {
+fn two_devices_cannot_share_a_server() {
     let with_second_device = |fences: &str, socket: &str, server: &str, address: &str| {
         with_haproxy(&format!(
             "{SERVER_SETTINGS}socket = \"/s\"\n\n[[device]]\nname = \"second\"\nkind = \"haproxy\"\nfences = \"{fences}\"\nlevel = 2\n\

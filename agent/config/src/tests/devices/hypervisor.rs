@@ -70,7 +70,7 @@ fn invalid_hypervisor_settings_are_rejected() {
 
 /// SAFE-4: if two hosts shared a virtual machine's UUID or monitor, fencing one would power off the other.
 #[test]
-fn a_machine_or_its_monitor_belongs_to_one_host() {
+fn two_hosts_cannot_share_a_vm_uuid_or_monitor() {
     let with_second_device = |monitor: &str, uuid: &str| {
         with_hypervisor(&format!(
             "qmp = \"/run/b.qmp\"\nuuid = \"{UUID}\"\n\n\
