@@ -19,6 +19,7 @@ const TERMINAL_SCRIPT: &str = include_str!("how_to/terminal.sh");
 /// A `palisade` command with one of these words changes nothing, so it can be retried until the cluster
 /// reaches the state that the page shows.
 const READ_ONLY_WORDS: [&str; 4] = ["status", "list", "check", "--dry-run"];
+/// How long a read-only command is retried.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// Fairly long, because each retry has to start a new terminal.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);

@@ -69,12 +69,12 @@ pub(crate) fn ensure_image(systemd: &SystemdSpec, host: &str) -> Result<PathBuf>
     let suite = suite.into_iter().flat_map(|suite| ["--suite", suite.as_str()]);
     let packages = systemd.packages.iter().map(String::as_str);
     let arguments = [script.as_str(), &dir].into_iter().chain(suite).chain(packages);
-    let built = shell::try_run_within(BUILD_TIMEOUT, "sh", &arguments.collect::<Vec<_>>())?;
+    let build_output = shell::try_run_within(BUILD_TIMEOUT, "sh", &arguments.collect::<Vec<_>>())?;
     // The script prints the image's path last.
-    let image = built.text.trim().lines().last().map(PathBuf::from);
-    match (built.exit_code, image) {
+    let image = build_output.text.trim().lines().last().map(PathBuf::from);
+    match (build_output.exit_code, image) {
         (Some(0), Some(image)) => Ok(image),
-        (_, _) => Err(LabError::new(format!("{script}: {}", built.text.trim()))),
+        (_, _) => Err(LabError::new(format!("{script}: {}", build_output.text.trim()))),
     }
 }
 
@@ -159,21 +159,21 @@ pub(crate) fn install_packages(lab: &Lab, systemd: &SystemdSpec) -> Result<()> {
         fs::copy(newest_package(name)?, packages.join(format!("{name}.deb")))
             .context(format!("copying {name}"))?;
     }
-    // Only one scenario needs these formats, so they are optional.
+    // Copy the RPM and tar packages only if they have been built, because only one scenario needs them.
     let version = env!("CARGO_PKG_VERSION");
-    for (built, name) in [
+    for (artifact, name) in [
         (format!("rpm/palisade-{version}-1.x86_64.rpm"), "palisade.rpm"),
         (format!("rpm/palisade-witness-{version}-1.x86_64.rpm"), "palisade-witness.rpm"),
         (format!("tar/palisade-{version}-x86_64.tar.gz"), "palisade.tar.gz"),
     ] {
-        let built = target_dir()?.join(built);
-        if built.exists() {
-            fs::copy(built, packages.join(name)).context(format!("copying {name}"))?;
+        let artifact = target_dir()?.join(artifact);
+        if artifact.exists() {
+            fs::copy(artifact, packages.join(name)).context(format!("copying {name}"))?;
         }
     }
     std::thread::scope(|scope| {
         let machines = lab.machines.iter().filter(|(_, machine)| machine.is_on());
-        let installing: Vec<_> = machines
+        let install_threads: Vec<_> = machines
             .map(|(host, _)| {
                 let name = if host == WITNESS_MACHINE { "palisade-witness" } else { "palisade" };
                 let should_install = !systemd.bare_hosts.contains(host);
@@ -183,7 +183,7 @@ pub(crate) fn install_packages(lab: &Lab, systemd: &SystemdSpec) -> Result<()> {
                 })
             })
             .collect();
-        installing.into_iter().try_for_each(|thread| thread.join().unwrap_or(Ok(())))
+        install_threads.into_iter().try_for_each(|thread| thread.join().unwrap_or(Ok(())))
     })
 }
 
@@ -201,10 +201,10 @@ fn install_on(lab: &Lab, host: &str, name: &str) -> Result<()> {
     let mut folder = "packages".to_owned();
     if let Some(release) = lab.hardware.agent_release_by_host.get(host) {
         folder = format!("packages/{host}");
-        let earlier = lab.dir.join("shared").join(&folder);
-        shell::make_dir(&earlier)?;
+        let earlier_release_dir = lab.dir.join("shared").join(&folder);
+        shell::make_dir(&earlier_release_dir)?;
         for file in ["palisade.deb", "palisade-witness.deb"] {
-            fs::copy(earlier_release_binary(release)?.with_file_name(file), earlier.join(file))
+            fs::copy(earlier_release_binary(release)?.with_file_name(file), earlier_release_dir.join(file))
                 .context(format!("copying {file}; build it: sh tests/previous-packages.sh {release}"))?;
         }
     }

@@ -21,7 +21,7 @@ pub const NEWEST_RECORD_COUNT: usize = 20_000;
 pub const NEWEST_RECORD_COUNT_FOR_NAME: usize = 2_000;
 /// How many of the newest incidents the list of all incidents shows.
 pub const INCIDENTS_MAX: usize = 20;
-/// An incident typically produces a few hundred records.
+/// The window around each mark. An incident typically produces a few hundred records.
 const WINDOW: MarkWindow =
     MarkWindow { records_before: 500, records_after: 1_000, tail_records: NEWEST_RECORD_COUNT as u64 };
 /// The most windows that are read. A search for a name returns fewer marks than this.
@@ -92,7 +92,8 @@ fn extend_excerpt<S: JournalSource + ?Sized>(
         newest.entries.last().map_or(first_number, |line| line.number).saturating_sub(window.tail_records);
     let JournalMarks { record_numbers: mut marks, alarm_end_records: alarm_ends } =
         source.find_marks(&query.search_names(), first_number)?;
-    // The oldest records are the last resort, so that a report can say since when nothing has happened.
+    // If no mark leads to an incident, read the oldest records, so that the report can say how far back the
+    // journal goes.
     marks.push(oldest_number);
     marks.sort_unstable();
     let mut entries = newest.entries;
@@ -125,7 +126,8 @@ fn extend_excerpt<S: JournalSource + ?Sized>(
 /// The range of records that is read around a mark.
 #[derive(Clone, Copy)]
 struct MarkWindow {
-    /// The records before a mark show which hosts had a vote, and which alarms were active.
+    /// How many records to read before a mark. These show which hosts had a vote, and which alarms were
+    /// active.
     records_before: u64,
     records_after: u64,
     /// If a mark is among this many of the newest records, everything after it is read.
@@ -133,7 +135,8 @@ struct MarkWindow {
 }
 
 impl MarkWindow {
-    /// An incident that starts closer than this to the first record read may really have begun earlier.
+    /// Returns how many records must precede an incident in the excerpt. With fewer, the incident may have
+    /// begun before the excerpt.
     fn margin(self) -> u64 {
         self.records_before / 2
     }

@@ -1,7 +1,7 @@
 //! Lists the files of a journal, and reads them line by line in bounded memory.
 //!
-//! Each file is named after the number of its first record. The agent's recording and its telemetry spool use
-//! the same scheme.
+//! Each file is named after the number of its first record. The agent names its other log files in the same
+//! way.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read};

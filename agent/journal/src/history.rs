@@ -28,7 +28,8 @@ pub struct HistoryChunk {
     pub is_last: bool,
 }
 
-/// Most records of a full journal are routine. A job that names a host is not, because it belongs to a drill.
+/// Whether a record of this kind is routine, as most records are. A job record that names a host is not
+/// routine, because it belongs to a failover drill on that host.
 fn is_routine(kind: &str, names_host: impl FnOnce() -> bool) -> bool {
     matches!(kind, "probe" | "copies" | "witness" | "claimed") || (kind == "job" && !names_host())
 }
@@ -40,7 +41,8 @@ pub fn is_in_history(line: &JournalLine) -> bool {
     !is_routine(string_field("kind").unwrap_or_default(), || string_field("host").is_some())
 }
 
-/// Reads the chunk that begins at record `from`, or at the oldest record if that one has been deleted.
+/// Reads the chunk that begins at record `from`, or at the oldest remaining record if `from` has been
+/// deleted.
 ///
 /// # Errors
 /// The journal cannot be read.

@@ -17,12 +17,13 @@ use crate::{files, read};
 
 /// The most names in one search: all hosts of a cluster, plus a site.
 pub const NAMES_MAX: usize = 33;
-/// How many marks of each kind a search without names keeps. This equals the length of the list of all
-/// incidents.
+/// How many marks of each kind a search without names keeps. This equals the number of incidents that
+/// `palisade why` lists.
 const MARKS_MAX: usize = 20;
 /// Records of the same kind whose numbers differ by less than this share one mark.
 const MIN_MARK_DISTANCE: u64 = 250;
-/// The most alarm-ending records that are returned. A cluster of eight hosts has fewer distinct alarms.
+/// The most alarm-ending records that are returned. This is more than the number of distinct alarms in a
+/// cluster of eight hosts.
 const ALARM_ENDS_MAX: usize = 128;
 /// Longer alarm-ending records are skipped, so that all of them fit into one message between hosts.
 const ALARM_END_BYTES_MAX: usize = 2048;
@@ -62,7 +63,7 @@ enum MarkKind {
     Quorate,
     Placed,
     Workload,
-    StillRuns,
+    WorkloadUnchanged,
 }
 
 /// Searches the records before number `before` for the hosts, sites or workloads in `names`. An empty list
@@ -92,7 +93,7 @@ struct MarkSearch {
     marks: Vec<(MarkKind, Vec<u64>)>,
     /// The code and subject of each alarm, with the last line that ended it. The newest entry is last.
     alarm_ends: Vec<(String, String)>,
-    /// Whether the subject has dropped out of the writer's view, and has not returned yet.
+    /// Whether the subject has become unreachable for the journal's writer, and has not returned yet.
     is_lost: bool,
     /// The kind of the record that says that an operator has drained or stopped the subject. Empty if no such
     /// order is in force.
@@ -110,7 +111,7 @@ struct OutageStart {
 
 impl MarkSearch {
     fn add_line(&mut self, line: &UnparsedLine<'_>, before: u64) {
-        // Most records of a full journal are of these kinds.
+        // Skip routine records early, because they make up most of a journal.
         if matches!(line.kind, "probe" | "job" | "copies" | "witness") {
             return;
         }
@@ -161,7 +162,7 @@ impl MarkSearch {
         let has_code = |code: &str| line.fields.contains(code);
         if self.mentions_subject(line.fields) {
             let is_unchanged = has_code(r#""code":"found""#) || has_code(r#""code":"answers""#);
-            return Some(if is_unchanged { MarkKind::StillRuns } else { MarkKind::Workload });
+            return Some(if is_unchanged { MarkKind::WorkloadUnchanged } else { MarkKind::Workload });
         }
         // An evacuation also concerns the host that wrote the record.
         if has_code(r#""code":"given_away""#) && self.mentions_subject(line.head) {
@@ -183,7 +184,8 @@ impl MarkSearch {
         None
     }
 
-    /// Each of these records repeats all orders that are in force, so only a change gets a mark.
+    /// Classifies a record that lists the drained hosts or the stopped workloads. Each such record repeats
+    /// the whole list, so only a change for the subject gets a mark.
     fn classify_admin_orders(&mut self, line: &UnparsedLine<'_>) -> Option<MarkKind> {
         if self.quoted_names.is_empty() {
             return Some(MarkKind::Excluded);
@@ -191,8 +193,8 @@ impl MarkSearch {
         let (drained_or_stopped, rest) = line.fields.split_once(r#""by":"#)?;
         let in_maintenance = rest.split_once(r#""maintenance":"#).map_or("", |(_, hosts)| hosts);
         let is_excluded = self.mentions_subject(drained_or_stopped) || self.mentions_subject(in_maintenance);
-        // One kind of record lists hosts and the other lists workloads, so only the kind that began an
-        // exclusion can end it.
+        // A `wished` record lists hosts, and a `desired` record lists workloads. The subject's absence ends
+        // its exclusion only in the kind of record that had listed it.
         if !is_excluded && self.exclusion_kind != line.kind {
             return None;
         }
@@ -205,7 +207,8 @@ impl MarkSearch {
         Some(if is_excluded { MarkKind::Excluded } else { MarkKind::ExclusionEnded })
     }
 
-    /// A host loses its quorum for an instant whenever its view changes. Only a longer outage gets marks.
+    /// Classifies a quorum record. A host loses its quorum for an instant whenever the set of reachable hosts
+    /// changes. Only a longer outage gets marks.
     fn classify_quorum(&mut self, line: &UnparsedLine<'_>, number: u64) -> Option<MarkKind> {
         if !self.mentions_subject(line.head) {
             return None;
@@ -262,8 +265,8 @@ impl MarkSearch {
     }
 }
 
-/// Returns the code and subject of the alarm that `line` ends. A restart of the agent ends all alarms, and
-/// has a key of its own.
+/// If `line` ends an alarm, returns a key that consists of its code and subject. A restart of the agent ends
+/// all alarms, and gets the key `started`.
 fn ended_alarm<'a>(line: &UnparsedLine<'a>) -> Option<&'a str> {
     match line.kind {
         "alarm_cleared" => {

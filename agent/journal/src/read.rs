@@ -17,7 +17,7 @@ use crate::line::{self, JournalLine, LineHash, UnparsedLine};
 /// How much of the journal's end [`read_tail`] reads. This is about 500 records.
 const TAIL_BYTES: u64 = 256 * 1024;
 
-/// Calls `visit` for every intact record, oldest first, until it breaks.
+/// Calls `visit` for every intact record, oldest first, until `visit` returns `Break`.
 pub fn scan(dir: &Path, mut visit: impl FnMut(JournalLine) -> ControlFlow<()>) -> io::Result<()> {
     for (_, path) in files::list(dir)? {
         if let Some(file) = files::open(&path)?
@@ -134,8 +134,8 @@ pub fn scan_kind(dir: &Path, kind: &str, mut visit: impl FnMut(JournalLine)) -> 
     Ok(())
 }
 
-/// Calls `visit` for every intact record from number `from` on, until it breaks. The arguments are the line
-/// exactly as it is stored (without the newline), its hash and its number.
+/// Calls `visit` for every intact record from number `from` on, until `visit` returns `Break`. The arguments
+/// are the line exactly as it is stored (without the newline), its hash and its number.
 pub fn scan_raw(
     dir: &Path,
     from: u64,
@@ -158,7 +158,7 @@ pub fn scan_raw(
     Ok(())
 }
 
-/// Calls `visit` for every intact record of one journal file, and returns whether it broke.
+/// Calls `visit` for every intact record of one journal file, and returns whether `visit` stopped the scan.
 pub fn scan_file(
     path: &Path,
     mut visit: impl FnMut(JournalLine) -> ControlFlow<()>,

@@ -239,7 +239,8 @@ impl JournalBuilder {
         for entries in self.entries.chunks(per_file) {
             let mut file = Vec::new();
             for JournalLine { number, time, boot_ms, host, incarnation, event } in entries {
-                // A `Value` would sort the fields by name, unlike the agent.
+                // Serialise the typed event to get the agent's field order. A `Value` would sort the fields
+                // by name.
                 let event = serde_json::to_vec(&Event::deserialize(event).unwrap()).unwrap();
                 let draft =
                     DraftRecord { time: humantime::parse_rfc3339(time).unwrap(), boot_ms: *boot_ms, event };

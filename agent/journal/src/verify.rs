@@ -39,7 +39,7 @@ impl ChainSummary {
     };
 }
 
-/// The place at which a chain is broken.
+/// Where and why a chain is broken.
 #[derive(Debug)]
 pub struct ChainError {
     /// The file that contains the error.

@@ -1,4 +1,5 @@
-//! The `lab` command line: runs scenarios, benchmarks and the demonstration. See `lab --help`.
+//! The command line of the *lab*, which simulates a cluster on this machine. It runs scenarios, benchmarks
+//! and the demonstration. See `lab --help`.
 //!
 //! The lab also starts this program with hidden subcommands to simulate parts of a cluster, such as a host's
 //! init process or a BMC's chassis.
@@ -417,7 +418,7 @@ fn run(command: Command) -> Result<ExitCode> {
             }
         }
         Command::Play { name } => scenario::play(&name)?,
-        Command::Up { hardware } => up(&hardware)?,
+        Command::Up { hardware } => run_until_interrupted(&hardware)?,
         Command::Janitor { id } => cleanup::run_janitor(&id)?,
         Command::Host { dir } => host_init::main(&dir)?,
         Command::Watchdog { dir } => watchdog::main(&dir)?,
@@ -447,7 +448,7 @@ fn list(selection: &TestSelection, for_nextest: bool) -> Result<()> {
         let last_result = results.0.get(&test.name).map(ToString::to_string).unwrap_or_default();
         let line = format!("{:<40} {tier:<8} {weight:<7} {areas:<30} {last_result}", test.name);
         let line = if for_nextest { test.name_with_weight() } else { line };
-        // The reader, such as `head`, has closed the pipe.
+        // Stop if the reader, such as `head`, has closed the pipe.
         if writeln!(stdout, "{}", line.trim_end()).is_err() {
             break;
         }
@@ -455,7 +456,7 @@ fn list(selection: &TestSelection, for_nextest: bool) -> Result<()> {
     Ok(())
 }
 
-fn up(hardware: &std::path::Path) -> Result<()> {
+fn run_until_interrupted(hardware: &std::path::Path) -> Result<()> {
     let lab = Lab::build(&LabHardware::read(hardware)?)?;
     println!("{}: interrupt to take it down", lab.dir.display());
     for (host, machine) in &lab.machines {

@@ -1,5 +1,5 @@
-//! Builds test executables and examples of other crates, so that they can run in or next to a guest. The
-//! executables are stripped, because a guest holds its files in memory.
+//! Builds test executables and examples of other crates, so that they can run in a test virtual machine (a
+//! *guest*) or alongside one. The executables are stripped, because a guest holds its files in memory.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,7 +13,8 @@ use crate::lab::shell;
 /// Long enough for a clean build on a busy machine.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(1200);
 
-/// `tests/all.sh` runs this build first, so cargo usually has nothing left to compile.
+/// The cargo arguments that build all tests. `tests/all.sh` runs this build first, so cargo usually has
+/// nothing left to compile.
 const BUILD_TESTS_ARGUMENTS: &[&str] = &["test", "--no-run", "--tests"];
 
 /// This environment variable names a file with cargo's JSON output from an earlier build. Reading the file
@@ -68,12 +69,16 @@ fn build_and_strip(program: &Path, arguments: &[&str], target: &str) -> Result<(
     {
         Some(file) => shell::read(Path::new(&file))?,
         None => {
-            let built =
+            let build_output =
                 shell::try_run_within(BUILD_TIMEOUT, &cargo, &[arguments, &common_arguments].concat())?;
-            if built.exit_code != Some(0) {
-                return Err(LabError::new(format!("cargo {}: {}", arguments.join(" "), built.text.trim())));
+            if build_output.exit_code != Some(0) {
+                return Err(LabError::new(format!(
+                    "cargo {}: {}",
+                    arguments.join(" "),
+                    build_output.text.trim()
+                )));
             }
-            built.text
+            build_output.text
         }
     };
     let messages = build_log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -90,6 +95,6 @@ fn build_and_strip(program: &Path, arguments: &[&str], target: &str) -> Result<(
 /// with the same name.
 fn describes_target(message: &Value, target: &str) -> bool {
     let field = |key: &str| message.pointer(key);
-    let is_program = field("/target/kind/0").and_then(Value::as_str) == Some("bin");
-    field("/target/name").and_then(Value::as_str) == Some(target) && !is_program
+    let is_binary = field("/target/kind/0").and_then(Value::as_str) == Some("bin");
+    field("/target/name").and_then(Value::as_str) == Some(target) && !is_binary
 }

@@ -1,5 +1,8 @@
 //! Emulates the baseboard management controller (BMC) of a guest with OpenIPMI's `ipmi_sim`. The guest
 //! reaches the BMC as `/dev/ipmi0`. Other machines reach it over the network, and can power the guest off.
+//!
+//! A [`Rack`] is the isolated environment of one test's virtual machines (*guests*), with its own network
+//! namespace.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
@@ -19,7 +22,7 @@ pub const PASSWORD: &str = "power";
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An otherwise unused address, which is reachable both from guests and from programs in the rack.
-const OWN_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 0, 9, 1), 623);
+const DEDICATED_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 0, 9, 1), 623);
 /// The script that `ipmi_sim` runs with `get NAME...` to read the BMC's network settings.
 const LAN_CONFIG_SCRIPT: &str = "#!/bin/sh\nfor name; do\n  case $name in\n    ip_addr) echo ip_addr:ADDRESS ;;\n    \
                      ip_addr_src) echo ip_addr_src:static ;;\n    subnet_mask) echo subnet_mask:255.0.0.0 ;;\n    \
@@ -79,9 +82,9 @@ impl GuestBmc {
     pub fn start_with_own_address(rack: &Rack, name: &str, guid: &str) -> Result<Self> {
         shell::run(
             "ip",
-            &["-n", &rack.netns(), "addr", "add", &format!("{}/32", OWN_ADDRESS.ip()), "dev", "lo"],
+            &["-n", &rack.netns(), "addr", "add", &format!("{}/32", DEDICATED_ADDRESS.ip()), "dev", "lo"],
         )?;
-        Self::start_at(rack, name, guid, OWN_ADDRESS, "")
+        Self::start_at(rack, name, guid, DEDICATED_ADDRESS, "")
     }
 
     fn start_at(rack: &Rack, name: &str, guid: &str, lan: SocketAddrV4, chassis: &str) -> Result<Self> {

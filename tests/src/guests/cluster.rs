@@ -1,5 +1,8 @@
 //! A test cluster of three guests. Each guest runs an agent and has a BMC, and all share one disk of a
 //! storage array.
+//!
+//! A [`Rack`] is the isolated environment of one test's virtual machines (*guests*), with its own network
+//! namespace.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -21,7 +24,7 @@ const RACK_ADDRESS: &str = "10.0.2.2";
 /// Long enough for three emulated machines to start their agents on two cores.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A shell condition: see [`GuestCluster::await_ready`].
+/// Succeeds on a host that is ready. See [`GuestCluster::await_ready`].
 const IS_READY_COMMAND: &str = "palisade status >/tmp/status && grep -q 'connected hosts: a, b, c ' /tmp/status && ! grep -v 'have never run\\|has never run' /tmp/status | grep -q 'NOT \\| never'";
 
 /// The optional features of a [`GuestCluster`].
@@ -52,8 +55,7 @@ pub struct GuestCluster<'a> {
 impl<'a> GuestCluster<'a> {
     /// Starts the array, the BMCs and the hosts, and waits until the cluster is ready.
     ///
-    /// # Errors
-    /// A part does not come up.
+    /// # Errors The array, a BMC or a host fails to start.
     pub fn start(rack: &'a Rack, options: GuestClusterOptions) -> Result<Self> {
         let array = LioArray::start(rack, "array", &[LUN])?;
         let bmcs = HOSTS.iter().enumerate();

@@ -1,6 +1,9 @@
 //! Configures and runs one virtual machine. QEMU runs in its own cgroup, so that it can be frozen and killed.
 //! Tests run shell commands in the guest through a serial port, and control the hardware through QEMU's
 //! monitor.
+//!
+//! A [`Rack`] is the isolated environment of one test's virtual machines (*guests*), with its own network
+//! namespace.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -28,16 +31,16 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// emulated processor busy for a second.
 const PAUSE_STEP_US: u32 = 100_000;
 const PAUSE_MAX_US: u32 = 1_000_000;
-/// QEMU connects its sockets before anything else.
+/// How long to wait for QEMU to connect its sockets, which is the first thing it does.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// QEMU exits at once if it rejects its arguments.
+/// How long to wait for QEMU to exit after it has rejected its arguments.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A disk normally appears within a second of loading its driver.
 const DISK_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of console lines that an error includes.
 const CONSOLE_LINES: usize = 15;
-/// The multicast port of the first LAN. Further LANs count downwards, because the rack allocates the ports
-/// above.
+/// The multicast port of the first LAN. Further LANs use lower ports, because the rack allocates higher ports
+/// for other purposes.
 const FIRST_LAN_PORT: u16 = 9999;
 /// The numbers of the two networks between hosts and their storage.
 pub const STORAGE_NETWORKS: [u8; 2] = [1, 2];
@@ -159,9 +162,9 @@ pub struct QemuGuest {
     process: RackProcess,
     qmp: QmpClient,
     commands: LineSocket,
-    /// The command whose answer is still outstanding. No other command may be sent, because it would receive
-    /// that answer.
-    unanswered: Option<String>,
+    /// The command whose answer is still outstanding. No other command may be sent, because the late answer
+    /// would be mistaken for its own.
+    unanswered_command: Option<String>,
     port: Option<u16>,
 }
 
@@ -241,7 +244,7 @@ impl QemuGuest {
             process.error_with_output(error)
         })?;
         let (name, dir) = (name.to_owned(), dir.to_owned());
-        let mut guest = Self { name, dir, process, qmp, commands, unanswered: None, port };
+        let mut guest = Self { name, dir, process, qmp, commands, unanswered_command: None, port };
         guest.await_boot()?;
         Ok(guest)
     }
@@ -253,7 +256,7 @@ impl QemuGuest {
     pub fn await_boot(&mut self) -> Result<()> {
         match self.commands.read_line(wait::deadline(BOOT_TIMEOUT)) {
             Ok(Some(line)) if line == "ready" => {
-                self.unanswered = None;
+                self.unanswered_command = None;
                 Ok(())
             }
             Ok(Some(line)) => Err(self.with_console(format!("its init said: {line}"))),
@@ -312,14 +315,14 @@ impl QemuGuest {
         if command.contains('\n') {
             return Err(LabError::new(format!("guest {}: a command is one line: {command}", self.name)));
         }
-        if let Some(before) = &self.unanswered {
-            return Err(self.guest_error(format!("it has not answered yet to: {before}")));
+        if let Some(pending_command) = &self.unanswered_command {
+            return Err(self.guest_error(format!("it has not answered yet to: {pending_command}")));
         }
-        self.unanswered = Some(command.to_owned());
+        self.unanswered_command = Some(command.to_owned());
         let answer = self.commands.send(command).and_then(|()| self.read_answer(wait::deadline(limit)));
         match answer {
             Ok(Some(output)) => {
-                self.unanswered = None;
+                self.unanswered_command = None;
                 Ok(output)
             }
             Ok(None) => Err(self
@@ -410,7 +413,7 @@ impl QemuGuest {
     /// # Errors
     /// The guest is gone already.
     pub fn send_without_waiting(&mut self, command: &str) -> Result<()> {
-        self.unanswered = Some(command.to_owned());
+        self.unanswered_command = Some(command.to_owned());
         self.commands.send(command)
     }
 

@@ -34,11 +34,13 @@ impl InitramfsFiles {
     /// # Errors
     /// A library is missing or cannot be read.
     pub fn add_libraries_of(&mut self, program: &Path) -> Result<&mut Self> {
-        let linked = shell::try_run("ldd", &[&program.display().to_string()])?;
-        if linked.text.contains("not a dynamic executable") || linked.text.contains("statically linked") {
+        let ldd_output = shell::try_run("ldd", &[&program.display().to_string()])?;
+        if ldd_output.text.contains("not a dynamic executable")
+            || ldd_output.text.contains("statically linked")
+        {
             return Ok(self);
         }
-        for library in parse_ldd_output(&linked.text).context(program.display())? {
+        for library in parse_ldd_output(&ldd_output.text).context(program.display())? {
             self.add_file(Path::new(&library), &library)?;
         }
         Ok(self)
@@ -178,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn libraries_are_read_from_ldd_and_a_missing_one_is_named() {
+    fn ldd_output_is_parsed_and_a_missing_library_is_an_error() {
         let text = "\tlinux-vdso.so.1 (0x00007ffd)\n\tlibc.so.6 => /lib/x86_64-linux-gnu/libc.so.6 (0x00007f)\n\
                     \t/lib64/ld-linux-x86-64.so.2 (0x00007f)\n";
         assert_eq!(

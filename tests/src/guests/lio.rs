@@ -1,5 +1,8 @@
 //! Emulates an iSCSI storage array with real persistent reservations. A guest serves RAM disks through LIO,
 //! the Linux kernel's SCSI target.
+//!
+//! A [`Rack`] is the isolated environment of one test's virtual machines (*guests*), with its own network
+//! namespace.
 
 use super::{GuestHardware, QemuGuest, Rack};
 use crate::lab::error::{Context, LabError, Result};

@@ -1,5 +1,8 @@
 //! Emulates an NVMe over TCP storage array with real reservations. A guest serves RAM disks through `nvmet`,
 //! the Linux kernel's NVMe target.
+//!
+//! A [`Rack`] is the isolated environment of one test's virtual machines (*guests*), with its own network
+//! namespace.
 
 use std::time::Duration;
 
@@ -29,7 +32,7 @@ pub struct NvmetArray {
     guest: QemuGuest,
     nqn: String,
     port: u16,
-    first: NvmetNamespace,
+    first_namespace: NvmetNamespace,
 }
 
 impl NvmetArray {
@@ -44,7 +47,7 @@ impl NvmetArray {
         kernel: GuestKernel,
         namespaces: &[NvmetNamespace],
     ) -> Result<Self> {
-        let first = *namespaces.first().context("a namespace")?;
+        let first_namespace = *namespaces.first().context("a namespace")?;
         let mut hardware = GuestHardware::default();
         hardware.kernel = kernel;
         hardware.forwarded_port = Some(NVME_PORT);
@@ -56,7 +59,7 @@ impl NvmetArray {
         let names: Vec<String> = namespaces.iter().map(name).collect();
         guest.run(&format!("sh /lib/guest/nvmet {nqn} 16 {}", names.join(" ")))?;
         let port = guest.forwarded_port().context("the array's port")?;
-        Ok(Self { guest, nqn, port, first })
+        Ok(Self { guest, nqn, port, first_namespace })
     }
 
     /// Connects a host through `nvme-tcp`, with `controllers` controllers that share one Host Identifier. The
@@ -87,7 +90,7 @@ impl NvmetArray {
 
     /// Returns a command that succeeds if a host sees the array's first namespace.
     fn has_namespace_command(&self) -> String {
-        format!("grep -qs {} /sys/block/nvme*/wwid", self.first.wwid)
+        format!("grep -qs {} /sys/block/nvme*/wwid", self.first_namespace.wwid)
     }
 
     /// The guest that runs the target.

@@ -1,5 +1,8 @@
 //! Runs a process in a rack's network namespace. The process gets its own cgroup, so that it can be frozen,
 //! and killed together with its children when it is dropped.
+//!
+//! A [`Rack`] is the isolated environment of one test's virtual machines (*guests*), with its own network
+//! namespace.
 
 use std::fs::{self, File};
 use std::net::SocketAddrV4;

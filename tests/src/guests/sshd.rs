@@ -1,5 +1,8 @@
 //! Copies this machine's sshd into a guest, together with a shell and the basic programs that scripts expect.
 //! The server gets its own network card, and lets root log in with a generated key.
+//!
+//! A [`Rack`] is the isolated environment of one test's virtual machines (*guests*), with its own network
+//! namespace.
 
 use std::path::{Path, PathBuf};
 

@@ -92,10 +92,10 @@ impl AddressWatcher {
                 "two machines had the address {ip} at the same time: {first} and {second}"
             )));
         }
-        let was_held = |ip: &&IpAddr| {
+        let has_had_holder = |ip: &&IpAddr| {
             observations.holders.get(*ip).is_some_and(|holders| !holders.holder_changes().is_empty())
         };
-        match hardware.addresses.iter().find(|ip| !was_held(ip)) {
+        match hardware.addresses.iter().find(|ip| !has_had_holder(ip)) {
             Some(ip) => Err(LabError::new(format!("no machine ever answered for the address {ip}"))),
             None => Ok(()),
         }
@@ -111,15 +111,16 @@ impl AddressWatcher {
         let holders = lock(&self.observations).holders.get(&ip).cloned().unwrap_or_default();
         let describe = |announcement: AddressAnnouncement| describe_sender(hardware, &announcement);
         let subject = format!("the address {ip} of workload {}", workload.name);
-        if let Some((successor, returned)) =
+        if let Some((successor, stale_holder_reply)) =
             holders.stale_holder(|mac| network::host_with_mac(hardware, mac), runs)
         {
-            let (successor, returned) = (describe(successor), describe(returned));
+            let (successor, stale_holder_reply) = (describe(successor), describe(stale_holder_reply));
             return Err(LabError::new(format!(
-                "{returned} has {subject} again without a new start of the workload, after {successor} had taken it over"
+                "{stale_holder_reply} has {subject} again without a new start of the workload, after {successor} had taken it over"
             )));
         }
-        // Without this, the check would pass if the lab received no packets at all.
+        // Require at least one reply. Otherwise this check would also pass if the lab received no packets at
+        // all.
         let ran_long =
             runs.iter().any(|run| run.last_line_at_ms - run.first_line_at_ms > ANSWER_EXPECTED_WITHIN_MS);
         if ran_long && holders.holder_changes().is_empty() {

@@ -4,7 +4,7 @@
 //! Faults are injected through *knobs*, which are files in the host's `bmc` directory. `delay` holds the
 //! seconds that a command takes. `switch` holds the seconds between accepting a command and carrying it out.
 //! `wrong` holds the number of upcoming readings that report "off" regardless of the power state. While `lie`
-//! exists, commands are accepted but ignored, and while `fail` exists, they fail.
+//! exists, commands are accepted but ignored, and while `fail` exists, they return an error.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -177,9 +177,9 @@ pub fn run_chassis_command(dir: &Path, arguments: &[String]) -> Result<()> {
         ["get", "power"] => {
             let wrong_readings_left =
                 knob("wrong").and_then(|count| count.parse::<u32>().ok()?.checked_sub(1));
-            wrong_readings_left
-                .iter()
-                .try_for_each(|left| shell::write(&dir.join("bmc/wrong"), &left.to_string(), 0o644))?;
+            wrong_readings_left.iter().try_for_each(|remaining| {
+                shell::write(&dir.join("bmc/wrong"), &remaining.to_string(), 0o644)
+            })?;
             println!("power:{}", u8::from(machine.is_on() && wrong_readings_left.is_none()));
             Ok(())
         }

@@ -180,8 +180,8 @@ impl Lab {
         let infra = cgroup.join("infra");
         let (dir, mut extra_config) = (self.dir.join("broker"), String::new());
         if self.hardware.telemetry {
-            // Persistence lets the broker keep subscriptions when it is killed. It saves only once a second,
-            // because it serves no clients while it waits for the disk.
+            // Persistence lets the broker keep subscriptions when it is killed. Limit saving to once a
+            // second, because the broker serves no clients while it writes to disk.
             extra_config +=
                 &format!("persistence true\npersistence_location {}/\nautosave_interval 1\n", dir.display());
         }

@@ -31,7 +31,7 @@ pub(crate) const CPU_TIME_PREFIX: &str = "processor time of the hosts in ms: ";
 /// prefix.
 const NAME_PREFIX: &str = "palisade-";
 /// How long a child of a killed lab process, such as `ip`, may continue to create resources.
-const STRAGGLER_TIME: Duration = Duration::from_millis(500);
+const ORPHAN_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Sent to the janitor on an orderly shutdown, when no child is still creating resources.
 const ORDERLY_SHUTDOWN: &[u8] = b".";
 /// Generous: killed processes normally exit within milliseconds.
@@ -103,7 +103,9 @@ pub fn run_janitor(id: &str) -> Result<()> {
     let read_result = std::io::stdin().read_to_end(&mut message);
     remove(id);
     let has_leftovers = || directory(id).exists() || !network::namespaces(id).is_empty();
-    while message != ORDERLY_SHUTDOWN && wait::poll_quickly(Instant::now() + STRAGGLER_TIME, has_leftovers) {
+    while message != ORDERLY_SHUTDOWN
+        && wait::poll_quickly(Instant::now() + ORPHAN_GRACE_PERIOD, has_leftovers)
+    {
         remove(id);
     }
     read_result.map(drop).context("standard input")

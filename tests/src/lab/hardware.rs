@@ -60,8 +60,8 @@ pub struct LabHardware {
     #[serde(default)]
     #[serde(rename = "boot")]
     pub boot_scripts: Vec<String>,
-    /// Whether the scenario breaks the protocol's assumptions, so that a workload is expected to run on two
-    /// hosts at once.
+    /// Whether the scenario deliberately violates the cluster's safety assumptions, so that a workload is
+    /// expected to run on two hosts at once.
     #[serde(default)]
     #[serde(rename = "runs_twice")]
     pub expects_double_run: bool,
@@ -174,8 +174,8 @@ pub struct Bmc {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SnmpSpec {
-    /// Simulates a cabling mistake: the fence devices of each key host are configured with the ports of the
-    /// value host.
+    /// Simulates a cabling mistake: maps a host to another host whose ports its fence devices are configured
+    /// with.
     #[serde(default)]
     #[serde(rename = "takes_ports_of")]
     pub ports_taken_from: BTreeMap<String, String>,

@@ -120,7 +120,8 @@ fn set_up_host(machine: &LabMachine, signals: &SigSet) -> Result<()> {
         None::<&str>,
     )
     .context("binding the shared directory")?;
-    // The fence agent controls the switch through this file, so it works even when the host's links are cut.
+    // The fence agent enters the network namespace of the switch through this file, so it works even when the
+    // host's links are cut.
     shell::write(Path::new(SWITCH_NETNS_PATH), "", 0o600)?;
     bind_mount(&Path::new("/run/netns").join(&machine.switch_netns), SWITCH_NETNS_PATH)?;
     mount_new("tmpfs", "/run", Some("mode=755"))?;

@@ -128,7 +128,7 @@ impl Forwarder {
             while let Some((_, to, frame)) =
                 self.in_flight.pop_front_if(|(arrival, ..)| *arrival <= Instant::now())
             {
-                // A port that is not up yet loses the frame.
+                // Ignore errors: a port that is not up yet drops the frame.
                 drop(self.ports.get_mut(to).map(|port| port.write(&frame)));
             }
             let time_left =

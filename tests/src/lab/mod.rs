@@ -61,8 +61,9 @@ pub use self::binaries::{Binaries, earlier_release_binary, install};
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 /// The namespaces that `nsenter` must enter for a program to see a host as a logged-in user would.
 pub(crate) const NSENTER_ARGUMENTS: [&str; 6] = ["--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup"];
-/// Makes a shell do the fork that entering a PID namespace requires. If `nsenter` forked, it would stop
-/// itself when systemd stops all processes during a shutdown, and the shutdown would never finish.
+/// Arguments for `nsenter` that leave it to a shell to fork, as entering a PID namespace requires. If
+/// `nsenter` forked, it would stop itself when systemd stops all processes during a shutdown, and the
+/// shutdown would never finish.
 const FORK_IN_SHELL: [&str; 6] = ["--no-fork", "--", "sh", "-c", "\"$@\"; exit", "sh"];
 /// How many lines of each journal and log a failure report shows.
 const DUMP_LINES: usize = 25;

@@ -144,8 +144,8 @@ impl LabNetwork {
         Ok(network)
     }
 
-    /// Returns the name of the network namespace for a host, `bmc`, `broker`, `witness` or `switch`. The last
-    /// holds the bridges.
+    /// Returns the name of the network namespace for a host, `bmc`, `broker`, `witness` or `switch`. The
+    /// `switch` namespace holds the bridges.
     #[must_use]
     pub fn netns(&self, machine: &str) -> String {
         format!("{}-{machine}", self.id)

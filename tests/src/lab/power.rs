@@ -147,7 +147,7 @@ impl LabMachine {
             (1..=self.links).map(|link| format!("address flush dev eth{link} secondary\n")).collect();
         shell::run_with_input("ip", &["-n", &self.netns, "-batch", "-"], &flush)?;
         if self.jobs {
-            // A drill's firewall rules have to be cleared for the same reason.
+            // Firewall rules from a failover drill also outlive the host, so clear them too.
             let tables = ["inet", "bridge"].map(|family| {
                 format!("add table {family} palisade_drill\ndelete table {family} palisade_drill\n")
             });

@@ -47,10 +47,10 @@ impl SecretScanner {
             let (secrets, findings, should_stop) =
                 (secrets.clone(), Arc::clone(&findings), Arc::clone(&should_stop));
             move || {
-                let mut searched = BTreeMap::new();
+                let mut scanned_by_pid = BTreeMap::new();
                 while !should_stop.load(Ordering::Relaxed) {
                     for cgroup in &cgroups {
-                        scan_cgroup(cgroup, &secrets, &findings, &mut searched);
+                        scan_cgroup(cgroup, &secrets, &findings, &mut scanned_by_pid);
                     }
                     wait::pause(SCAN_INTERVAL);
                 }
@@ -96,18 +96,18 @@ impl Drop for SecretScanner {
     }
 }
 
-/// Scans the processes of `cgroup` and its descendants once. `searched` caches the arguments and environment
-/// by PID, because comparing them is much faster than searching them again.
+/// Scans the processes of `cgroup` and its descendants once. `scanned_by_pid` caches the arguments and
+/// environment by PID, so that a process is not searched again unless they have changed.
 fn scan_cgroup(
     cgroup: &Path,
     secrets: &[(String, String)],
     findings: &Mutex<Findings>,
-    searched: &mut BTreeMap<String, Vec<u8>>,
+    scanned_by_pid: &mut BTreeMap<String, Vec<u8>>,
 ) {
     for pid in fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default().lines() {
         let read = |file: &str| fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
         let text = [read("cmdline"), read("environ")].concat();
-        if searched.get(pid) == Some(&text) {
+        if scanned_by_pid.get(pid) == Some(&text) {
             continue;
         }
         // Read the name last. If the process calls `exec` in between, a leak in the new arguments is then
@@ -119,10 +119,10 @@ fn scan_cgroup(
             }
             findings.programs.insert(name);
         }
-        searched.insert(pid.to_owned(), text);
+        scanned_by_pid.insert(pid.to_owned(), text);
     }
     for child in power::child_cgroups(cgroup) {
-        scan_cgroup(&child, secrets, findings, searched);
+        scan_cgroup(&child, secrets, findings, scanned_by_pid);
     }
 }
 

@@ -21,10 +21,15 @@ pub fn install(dir: &Path) -> Result<String> {
         let file = dir.join(name);
         shell::write(&file, &format!("{states}\n"), 0o644)?;
         let length = u8::try_from(name.len()).unwrap_or_default();
-        let head = [number, 0, 0x51, 2, 27 + length, 0x20, 0, number, 7, 1, 0x67, 0x40, kind, 0x6f];
-        let rest = [0xff, 0x7f, 0xff, 0x7f, 0xff, 0x7f, 0xc0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0xc0 + length];
-        let record: Vec<String> =
-            head.into_iter().chain(rest).chain(name.bytes()).map(|byte| format!("{byte:#04x}")).collect();
+        let record_start = [number, 0, 0x51, 2, 27 + length, 0x20, 0, number, 7, 1, 0x67, 0x40, kind, 0x6f];
+        let record_end =
+            [0xff, 0x7f, 0xff, 0x7f, 0xff, 0x7f, 0xc0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0xc0 + length];
+        let record: Vec<String> = record_start
+            .into_iter()
+            .chain(record_end)
+            .chain(name.bytes())
+            .map(|byte| format!("{byte:#04x}"))
+            .collect();
         // Events are disabled, so that a fault shows only in the sensor reading and not in the event log.
         let _ = write!(
             commands,

@@ -147,8 +147,8 @@ pub fn make_dir(path: &Path) -> Result<()> {
 /// Builds a command that runs in `cgroup` and `netns`, for a service that stands in for a separate computer,
 /// such as a BMC or the broker.
 ///
-/// Linux shares CPU time between sessions first, so the command gets its own session, as each host does. In
-/// the tests' session, it would answer late whenever another test is busy.
+/// The command gets its own session, because Linux's autogroup scheduling divides CPU time between sessions.
+/// If it shared the session of the tests, it would answer late whenever another test is busy.
 #[must_use]
 pub fn command_in_own_session(cgroup: &Path, netns: &str, command: &str) -> Command {
     let start = format!(

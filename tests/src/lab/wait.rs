@@ -68,9 +68,11 @@ fn poll_until(deadline: Instant, interval: PollTimeout, mut condition: impl FnMu
 /// for a condition.
 pub fn pause(duration: Duration) {
     let end = Instant::now() + duration;
-    while let Some(left) = end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
-        let left_ms = u16::try_from(left.as_millis()).unwrap_or(u16::MAX).max(1);
-        let _ = poll(&mut [], left_ms);
+    while let Some(remaining) =
+        end.checked_duration_since(Instant::now()).filter(|remaining| !remaining.is_zero())
+    {
+        let remaining_ms = u16::try_from(remaining.as_millis()).unwrap_or(u16::MAX).max(1);
+        let _ = poll(&mut [], remaining_ms);
     }
 }
 
@@ -101,8 +103,8 @@ impl ChangeWatcher {
 
     /// Waits for the next change, for at most 25 ms and not beyond `deadline`.
     pub fn wait(&self, deadline: Instant) {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let interval = left.min(Duration::from_millis(u64::from(WATCH_INTERVAL_MS)));
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let interval = remaining.min(Duration::from_millis(u64::from(WATCH_INTERVAL_MS)));
         let interval_ms = u16::try_from(interval.as_millis()).unwrap_or(WATCH_INTERVAL_MS).max(1);
         let mut watched = [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)];
         let _ = poll(&mut watched, PollTimeout::from(interval_ms));

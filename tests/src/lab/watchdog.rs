@@ -164,8 +164,8 @@ impl Watchdog {
             RELEASE => {
                 self.is_open = false;
                 self.stops_at_close &= !Path::new(CANNOT_STOP_MARKER).exists();
-                // Writing `V` before closing stops the watchdog ("magic close"). As in the kernel, a device
-                // that is already stopped keeps its `V` for the next close.
+                // Writing `V` before closing stops the watchdog ("magic close"). As in the kernel, the flag
+                // is not cleared if the device is already stopped, and then applies to the next close.
                 self.last_fed_at = self
                     .last_fed_at
                     .filter(|_| !std::mem::take(&mut self.stops_at_close))
@@ -180,7 +180,8 @@ impl Watchdog {
                 let data = match ioctl_number {
                     0 => padded(&[SUPPORTED_OPTIONS], 10),
                     4 if Path::new(CANNOT_STOP_MARKER).exists() => return Err(nix::libc::EPERM),
-                    // `WDIOC_SETOPTIONS` is declared as a read, so FUSE does not pass its option on.
+                    // `WDIOC_SETOPTIONS` is declared as a read ioctl, so FUSE does not pass its argument.
+                    // Assume that it asks to disable the watchdog.
                     4 => {
                         self.last_fed_at = None;
                         vec![0]

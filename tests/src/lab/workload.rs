@@ -134,8 +134,8 @@ pub struct WorkloadRun {
     pub last_line_at_ms: u64,
 }
 
-/// An incremental reader for a workload's log. The lab polls the log about fifty times a second, so each line
-/// is parsed only once.
+/// An incremental reader for a workload's log. The lab polls the log about fifty times a second, so this
+/// reader avoids parsing a line twice.
 #[derive(Debug, Default)]
 pub struct WorkloadLog {
     bytes_read: u64,

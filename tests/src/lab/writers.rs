@@ -21,8 +21,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// The pause between writes. The tests are about individual writes, not throughput.
 const WRITE_INTERVAL: Duration = Duration::from_millis(5);
 
-/// How long to retry reading the rows. A database that has just acknowledged a row may still be about to
-/// restart, because its sessions briefly outlive a killed postmaster.
+/// How long to retry reading the rows. The database may be restarting even though it has just acknowledged a
+/// write, because its sessions briefly outlive a killed postmaster.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The clients of one database. They run in background threads until this value is dropped.

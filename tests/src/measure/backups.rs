@@ -30,34 +30,34 @@ const START_SCHEDULER_COMMAND: &str = "palisade-jobs >>/run/jobs.log 2>&1 &";
 pub fn run_interrupted(count: usize, seed: u64) -> Result<()> {
     let lab = start_lab("8 1")?;
     let mut durations = Vec::new();
-    // Time each operation once. The first restore test also marks its backup as tested, so neither the
-    // scheduler nor a later run has a reason to change the repository.
-    for run in INTERRUPTED_OPERATIONS {
-        run_host_script(&lab, &format!("note {run}"))?;
-        durations.push(Cell::new(time_operation(&lab, run)?));
-        run_host_script(&lab, &format!("is-unchanged {run}"))?;
+    // Time each operation once. This also marks each backup as tested, so later runs and the job scheduler
+    // leave the repositories unchanged.
+    for operation_name in INTERRUPTED_OPERATIONS {
+        run_host_script(&lab, &format!("note {operation_name}"))?;
+        durations.push(Cell::new(time_operation(&lab, operation_name)?));
+        run_host_script(&lab, &format!("is-unchanged {operation_name}"))?;
     }
     lab.run_shell("a", START_SCHEDULER_COMMAND)?;
     let (mut random, mut interrupted_count) = (Random::new(seed), 0);
     // An operation that finishes before it is interrupted does not count, so allow extra attempts.
-    for (run, duration) in
+    for (operation_name, duration) in
         INTERRUPTED_OPERATIONS.iter().zip(&durations).cycle().take((count + INTERRUPTED_OPERATIONS.len()) * 4)
     {
         run_host_script(&lab, "note")?;
-        let moment = duration.get().mul_f64(random.below(1000) as f64 / 1000.0);
+        let delay = duration.get().mul_f64(random.below(1000) as f64 / 1000.0);
         let signal = INTERRUPTIONS.get(random.below(INTERRUPTIONS.len() as u64) as usize).copied().flatten();
         lab.run_shell(
             "a",
             &format!(
-                "env --default-signal /etc/palisade/host {run} >/run/broken.log 2>&1 & echo $! >/run/broken"
+                "env --default-signal /etc/palisade/host {operation_name} >/run/broken.log 2>&1 & echo $! >/run/broken"
             ),
         )?;
-        wait::pause(moment);
+        wait::pause(delay);
         let was_running =
             lab.run_shell("a", &format!("kill -{} $(cat /run/broken)", signal.unwrap_or("0"))).is_ok();
         if !was_running {
             // The operation is faster than when it was timed, so interrupt it earlier next time.
-            duration.set(moment);
+            duration.set(delay);
         } else if signal.is_none() {
             lab.machine("a")?.switch_off()?;
             lab.machine("a")?.switch_on()?;
@@ -67,7 +67,8 @@ pub fn run_interrupted(count: usize, seed: u64) -> Result<()> {
         let recovered = lab
             .wait_until(RECOVERY_TIMEOUT, "the clean-up", |lab| run_host_script(lab, "is-clean"))
             .and_then(|()| await_workloads(&lab));
-        let description = format!("{run}, {} after {} ms", signal.unwrap_or("power off"), moment.as_millis());
+        let description =
+            format!("{operation_name}, {} after {} ms", signal.unwrap_or("power off"), delay.as_millis());
         recovered
             .and_then(|()| run_host_script(&lab, "is-unchanged"))
             .map_err(|error| LabError::new(format!("{description}: {error}\n{}", lab.dump())))?;
@@ -96,14 +97,17 @@ pub fn measure_speed(turns: usize, mib: u64, only: Option<&str>) -> Result<()> {
     let is_selected = |operation: &str| only.is_none_or(|only| only == operation);
     let scale = if is_selected("save-db") || is_selected("fetch-db") { mib.div_ceil(30) } else { 1 };
     let new_files = format!("new-files {}", mib.div_ceil(2));
-    let in_first_backup = if is_selected("fetch-files") { mib.div_ceil(2) } else { 1 };
-    let lab = start_lab(&format!("{in_first_backup} {scale}"))?;
+    let first_backup_mib = if is_selected("fetch-files") { mib.div_ceil(2) } else { 1 };
+    let lab = start_lab(&format!("{first_backup_mib} {scale}"))?;
     let count_view_changes =
         || Ok::<_, LabError>(lab.journals()?.iter().filter(|line| line.kind == "view").count());
-    let before = count_view_changes()?;
+    let view_changes_before = count_view_changes()?;
     println!("{:<12} {:>12} {:>14} {:>8}", "", "Palisade, s", "tool alone, s", "speed");
-    let print_row = |name: &str, (ours, alone): (f64, f64)| {
-        println!("{name:<12} {ours:>12.2} {alone:>14.2} {:>6.0} %", alone / ours * 100.0);
+    let print_row = |name: &str, (palisade_s, tool_alone_s): (f64, f64)| {
+        println!(
+            "{name:<12} {palisade_s:>12.2} {tool_alone_s:>14.2} {:>6.0} %",
+            tool_alone_s / palisade_s * 100.0
+        );
     };
     let preparations = ["no-backup", "no-copy", "no-copy", &new_files];
     for (operation, prepare) in
@@ -124,12 +128,12 @@ pub fn measure_speed(turns: usize, mib: u64, only: Option<&str>) -> Result<()> {
             print_row(&format!("  turn {}", turn + 1), pair);
             pairs.push(pair);
         }
-        // Sort the slowest turn last, so that the median of an even number of turns is the worse middle
-        // value.
+        // Sort by Palisade's time relative to the tool's. With an even number of turns, the median is then
+        // the worse of the two middle values.
         pairs.sort_by(|one, other| (one.0 / one.1).total_cmp(&(other.0 / other.1)));
         print_row(operation, median(&pairs).context("a turn")?);
     }
-    if count_view_changes()? != before {
+    if count_view_changes()? != view_changes_before {
         return Err(LabError::new(format!("a host was unreachable meanwhile\n{}", lab.dump())));
     }
     lab.run_shell("b", &format!("{START_SCHEDULER_COMMAND} echo $! >/run/scheduler"))?;
@@ -178,6 +182,6 @@ fn run_host_script(lab: &Lab, arguments: &str) -> Result<()> {
 }
 
 pub(super) fn time_operation(lab: &Lab, arguments: &str) -> Result<Duration> {
-    let begun = Instant::now();
-    run_host_script(lab, arguments).map(|()| begun.elapsed())
+    let started_at = Instant::now();
+    run_host_script(lab, arguments).map(|()| started_at.elapsed())
 }

@@ -24,7 +24,8 @@ pub(super) struct BenchmarkCase {
 const IDLE_PERIOD: Duration = Duration::from_secs(60);
 /// An agent polls its workloads more often in the first 20 s after it has started one.
 const SETTLING_TIME: Duration = Duration::from_secs(22);
-/// The delay before a crash grows by this step. The value does not divide any heartbeat interval.
+/// The delay before a crash grows by this step in each run. The step divides no heartbeat interval, so the
+/// crashes hit different points of the interval.
 const PHASE_STEP: Duration = Duration::from_millis(37);
 
 const FAILOVER_CASES: [BenchmarkCase; 4] = [
@@ -34,34 +35,34 @@ const FAILOVER_CASES: [BenchmarkCase; 4] = [
     BenchmarkCase { host_count: 2, has_witness: true, profile: "fast", budget_ms: 700 },
 ];
 
-/// Measures `deaths` failovers for each cluster configuration, and prints a table. Returns whether every
+/// Measures `crash_count` failovers for each cluster configuration, and prints a table. Returns whether every
 /// median is within its budget.
 ///
 /// # Errors
 /// A cluster did not come up or did not recover.
-pub fn run(deaths: usize) -> Result<bool> {
-    println!("silent death -> workload running on a survivor, off read back; {deaths} deaths each, ms");
-    measure_cases(&FAILOVER_CASES, deaths, |hardware, phase| {
+pub fn run(crash_count: usize) -> Result<bool> {
+    println!("silent death -> workload running on a survivor, off read back; {crash_count} deaths each, ms");
+    measure_cases(&FAILOVER_CASES, crash_count, |hardware, phase| {
         let lab = start_ready_lab(hardware)?;
         wait::pause(phase);
         Ok(kill_and_wait(&lab, "a")?.total_ms())
     })
 }
 
-/// Calls `measure` `deaths` times for each case, and prints the results. Returns whether all medians are
+/// Calls `measure` `crash_count` times for each case, and prints the results. Returns whether all medians are
 /// within their budgets.
 pub(super) fn measure_cases(
     cases: &[BenchmarkCase],
-    deaths: usize,
+    crash_count: usize,
     mut measure: impl FnMut(&LabHardware, Duration) -> Result<u64>,
 ) -> Result<bool> {
     let mut is_within_budget = true;
     println!("{:<28} {:>8} {:>8} {:>8} {:>8}", "", "median", "best", "worst", "budget");
     for case in cases {
         let mut totals = Vec::new();
-        for death in 0..deaths {
+        for crash_index in 0..crash_count {
             // Each crash happens at a different point in the heartbeat interval.
-            let phase = PHASE_STEP * u32::try_from(death).unwrap_or(0);
+            let phase = PHASE_STEP * u32::try_from(crash_index).unwrap_or(0);
             totals.push(measure(
                 &LabHardware::with_defaults(case.host_count, case.has_witness, case.profile),
                 phase,

@@ -20,7 +20,7 @@ const CRASH_CASES: [BenchmarkCase; 2] = [
     BenchmarkCase { host_count: 3, has_witness: false, profile: "default", budget_ms: 1400 },
     BenchmarkCase { host_count: 2, has_witness: true, profile: "default", budget_ms: 1800 },
 ];
-/// The budget covers only the time beyond what the service's parts take to stop and start.
+/// A planned move. Its budget excludes the time that the service itself takes to stop and start.
 const MOVE_CASE: BenchmarkCase =
     BenchmarkCase { host_count: 3, has_witness: false, profile: "default", budget_ms: 500 };
 
@@ -80,8 +80,8 @@ pub fn run(times: usize) -> Result<bool> {
     let results =
         ALTERNATIVES.iter().map(|alternative| Ok((alternative, measure_alternative(alternative, times)?)));
     let results = results.collect::<Result<Vec<_>>>()?;
-    for (alternative, (deaths, _)) in &results {
-        bench::report_case(alternative.name, deaths.clone(), None);
+    for (alternative, (crash_outages, _)) in &results {
+        bench::report_case(alternative.name, crash_outages.clone(), None);
     }
     println!(
         "\nplanned move -> first answer, beyond what the parts themselves take to stop and to start, ms"
@@ -91,20 +91,20 @@ pub fn run(times: usize) -> Result<bool> {
         let lab = start_ready_lab(&with_parts(hardware))?;
         client::query_until_answered(&lab, SERVICE_NAME, TIMEOUT)?;
         wait::pause(phase);
-        let since = clock_ms();
+        let since_ms = clock_ms();
         let gap = longest_outage_ms(&lab, || {
             let move_request = ["workload", "move", SERVICE_NAME, "--to", "b", "--reason", "a measurement"];
             lab.run_cli("a", &move_request).map(drop)
         })?;
-        let stop_and_start_ms = time_between_states(&lab, "a", since, "stopping", "stopped")?
-            + time_between_states(&lab, "b", since, "starting", "running")?;
+        let stop_and_start_ms = time_between_states(&lab, "a", since_ms, "stopping", "stopped")?
+            + time_between_states(&lab, "b", since_ms, "starting", "running")?;
         gaps.push(gap);
         Ok(gap.saturating_sub(stop_and_start_ms))
     })?;
     println!("\nplanned move: how long no client got an answer, ms");
     bench::report_case("Palisade", gaps, None);
-    for (alternative, (_, moves)) in results {
-        bench::report_case(alternative.name, moves, None);
+    for (alternative, (_, move_outages)) in results {
+        bench::report_case(alternative.name, move_outages, None);
     }
     Ok(crashes_within_budget && moves_within_budget)
 }
@@ -149,10 +149,10 @@ fn longest_outage_ms(lab: &Lab, move_request: impl FnOnce() -> Result<()> + Send
 }
 
 /// Returns the milliseconds between the workload's states `from` and `to`, according to the host's journal.
-fn time_between_states(lab: &Lab, host: &str, since: u64, from: &str, to: &str) -> Result<u64> {
+fn time_between_states(lab: &Lab, host: &str, since_ms: u64, from: &str, to: &str) -> Result<u64> {
     let lines = lab.journal(host)?;
     let entered_at = |state: &str| {
-        let mut lines = lines.iter().filter(|line| line.boot_ms >= since && line.kind == "workload");
+        let mut lines = lines.iter().filter(|line| line.boot_ms >= since_ms && line.kind == "workload");
         let line = lines.find(|line| line.event.get("state").is_some_and(|found| found == state));
         line.map(|line| line.boot_ms).context(format!("{host}: a record that {SERVICE_NAME} is {state}"))
     };
@@ -162,24 +162,24 @@ fn time_between_states(lab: &Lab, host: &str, since: u64, from: &str, to: &str) 
 /// Measures the same service under another system. Returns the outages for crashes and for planned moves, in
 /// milliseconds.
 fn measure_alternative(alternative: &Alternative, times: usize) -> Result<(Vec<u64>, Vec<u64>)> {
-    let (mut deaths, mut moves) = (Vec::new(), Vec::new());
+    let (mut crash_outages, mut move_outages) = (Vec::new(), Vec::new());
     for _ in 0..times {
         let lab = start_alternative_cluster(alternative, &[])?;
         lab.run_shell("a", &(alternative.start_script)())?;
         while client::query_until_answered(&lab, SERVICE_NAME, TIMEOUT)?.host != "a" {
             wait::pause(RETRY_INTERVAL);
         }
-        moves.push(longest_outage_ms(&lab, || lab.run_shell("a", alternative.move_command))?);
-        deaths.push(measure_host_crash(&lab, "b")?);
+        move_outages.push(longest_outage_ms(&lab, || lab.run_shell("a", alternative.move_command))?);
+        crash_outages.push(measure_host_crash(&lab, "b")?);
     }
-    Ok((deaths, moves))
+    Ok((crash_outages, move_outages))
 }
 
 /// Starts three hosts with the other system and the additional `packages`. The service is not started yet.
 fn start_alternative_cluster(alternative: &Alternative, packages: &[&str]) -> Result<Lab> {
     let mut hardware = LabHardware::with_defaults(3, false, "default");
     let packages = alternative.packages.iter().chain(packages).map(|&name| name.to_owned()).collect();
-    // The manual names the versions of Pacemaker and keepalived that Debian 12 has.
+    // Use Debian 12, because Palisade's manual quotes results for its versions of Pacemaker and keepalived.
     let default_suite = Some(crate::machines::DEBIAN_12.to_owned());
     hardware.systemd = Some(SystemdSpec {
         bare_hosts: hardware.hosts.clone(),

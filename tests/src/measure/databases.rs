@@ -52,6 +52,7 @@ pub(super) enum DatabaseFault {
     PostmasterIsKilled,
     AgentRestarts,
     AgentIsKilled,
+    /// The Palisade process that manages the replica is killed.
     KeeperIsKilled,
     WorkloadMoves,
     DiskFills,
@@ -61,7 +62,7 @@ pub(super) enum DatabaseFault {
     RebuildOnFullDisk,
     /// The standby is promoted by hand while a takeover is waiting for the fence. Random rounds hit this case
     /// only by chance.
-    PromotedInTakeover,
+    StandbyPromotedDuringTakeover,
 }
 
 /// Measures how long clients cannot write when the primary's host crashes, and when the standby's host
@@ -80,7 +81,7 @@ pub fn measure_crashes(times: usize) -> Result<()> {
         let mut gaps = Vec::new();
         for _ in 0..times {
             let (primary, standby) = primary_and_standby(&lab)?;
-            let begun = clock_ms();
+            let started_at = clock_ms();
             inject(&mut lab, fault, &primary, &standby)?;
             // A write that was in flight during the fault may still be acknowledged, and must not count as
             // recovery.
@@ -88,7 +89,7 @@ pub fn measure_crashes(times: usize) -> Result<()> {
             lab.wait_until(RECOVERY_TIMEOUT, "a write after the fault", |_| {
                 writers.first_acknowledged_after(after_fault_ms).map(drop).context("an acknowledged row")
             })?;
-            gaps.push(writers.longest_gap_ms(begun));
+            gaps.push(writers.longest_gap_ms(started_at));
             repair_all(&mut lab, &writers)?;
             writers.check_no_rows_lost()?;
         }
@@ -117,7 +118,7 @@ pub(super) fn diagnostics(lab: &Lab) -> String {
 pub fn run_unrepaired_faults() -> Result<()> {
     let (mut lab, writers) = start_lab(None)?;
     for fault in [
-        DatabaseFault::PromotedInTakeover,
+        DatabaseFault::StandbyPromotedDuringTakeover,
         DatabaseFault::StandbyDies,
         DatabaseFault::PostmasterIsKilled,
         DatabaseFault::PostmasterFreezes,
@@ -126,19 +127,19 @@ pub fn run_unrepaired_faults() -> Result<()> {
         DatabaseFault::DiskHangs,
     ] {
         let (primary, standby) = primary_and_standby(&lab)?;
-        let begun = clock_ms();
+        let started_at = clock_ms();
         inject(&mut lab, fault, &primary, &standby)?;
         // A hang is noticed only after some seconds.
         wait::pause(HANG_DETECTION_TIME);
         let recovered = lab.wait_until(RECOVERY_TIMEOUT, "a write after the fault", |_| {
-            let fresh = writers.first_acknowledged_after(clock_ms().saturating_sub(500));
-            fresh.map(drop).context("an acknowledged row")
+            let recent_write = writers.first_acknowledged_after(clock_ms().saturating_sub(500));
+            recent_write.map(drop).context("an acknowledged row")
         });
         recovered.map_err(|error| LabError::new(format!("{fault:?}: {error}\n{}", diagnostics(&lab))))?;
         let (new_primary, _) = primary_and_standby(&lab)?;
         println!(
             "{fault:?}: no write for {} ms, then on {}",
-            writers.longest_gap_ms(begun),
+            writers.longest_gap_ms(started_at),
             if new_primary == primary { "the same host" } else { "the other host" }
         );
         repair_all(&mut lab, &writers)?;
@@ -151,8 +152,8 @@ pub(super) fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("databases")
 }
 
-/// Starts the database and its clients. A `budget` sets the fence budget, and also disables the quarantine of
-/// hosts that are fenced repeatedly.
+/// Starts the database and its clients. A `budget` sets the limit on automatic fences, and also disables the
+/// quarantine of hosts that are fenced repeatedly.
 pub(super) fn start_lab(budget: Option<u8>) -> Result<(Lab, DatabaseWriters)> {
     start_lab_on(LabHardware::read(&folder().join("hardware.toml"))?, budget)
 }
@@ -221,14 +222,16 @@ pub(super) fn inject(lab: &mut Lab, fault: DatabaseFault, primary: &str, standby
         DatabaseFault::StandbyServerFreezes => lab.run_shell(standby, "pkill -STOP -x postgres"),
         DatabaseFault::DiskFills => lab.run_shell(primary, FILL_DISK_COMMAND),
         DatabaseFault::StandbyIsPromoted => lab.run_shell(standby, "pg_ctlcluster ${PG} main promote"),
-        DatabaseFault::PromotedInTakeover => {
-            let begun = clock_ms();
+        DatabaseFault::StandbyPromotedDuringTakeover => {
+            let started_at = clock_ms();
             // Slow the BMC down, so that the standby claims the database well before the fence is confirmed.
             lab.bmc(primary)?.set_knob("delay", Some("1"))?;
             lab.machine(primary)?.switch_off()?;
             lab.wait_until(RECOVERY_TIMEOUT, "the claim", |lab| {
-                let is_claimed =
-                    lab.journal(standby)?.iter().any(|line| line.kind == "claimed" && line.boot_ms > begun);
+                let is_claimed = lab
+                    .journal(standby)?
+                    .iter()
+                    .any(|line| line.kind == "claimed" && line.boot_ms > started_at);
                 is_claimed.then_some(()).context("its record")
             })?;
             inject(lab, DatabaseFault::StandbyIsPromoted, primary, standby)?;
@@ -280,10 +283,10 @@ pub(super) fn repair_all(lab: &mut Lab, writers: &DatabaseWriters) -> Result<(St
             .first_acknowledged_after(clock_ms().saturating_sub(500).max(repaired_ms))
             .context("an acknowledged row")?;
         // Ask the standby, because it cannot take over until it knows that its replica is complete.
-        let listed = lab.run_cli(&hosts.1, &["copy", "list", "--json"])?;
-        match listed.text.matches("\"complete\":true").count() {
+        let replica_list = lab.run_cli(&hosts.1, &["copy", "list", "--json"])?;
+        match replica_list.text.matches("\"complete\":true").count() {
             2.. => Ok(()),
-            _ => Err(LabError::new(listed.text)),
+            _ => Err(LabError::new(replica_list.text)),
         }
     })?;
     Ok(hosts)

@@ -107,8 +107,8 @@ const DISASTERS: [Disaster; 17] = [
         "after a write of 15 MB, the primary's host reaches neither the other host nor the witness",
         VIEW_CHANGE,
         &[|lab, primary, standby| {
-            // Fill most of a WAL segment first. Late in a segment, a diverged replica is hardest to tell from
-            // one that is merely behind.
+            // Fill most of a WAL segment first. This is the hardest case for Palisade: near the end of a
+            // segment, a replica that has diverged can look like one that is merely behind.
             let fill = "-c 'select pg_switch_wal()' -c \"select pg_logical_emit_message(true, '', repeat('x', 15000000))\"";
             lab.run_shell(primary, &format!("runuser -u postgres -- psql {fill}"))?;
             lab.network.partition(
@@ -214,7 +214,7 @@ fn measure_site_disasters(is_selected: impl Fn(&str) -> bool) -> Result<()> {
         let (detection_ms, gaps) = sites.inject(disaster)?;
         let (detection, recovery) =
             (format_seconds(detection_ms), format_seconds(gaps.database_ms.max(gaps.dns_client_ms)));
-        sites.bring_back()?;
+        sites.fail_back()?;
         println!(
             "| {} | {} | {detection} | {recovery} | 0 of {} rows |",
             disaster.name,
@@ -241,7 +241,7 @@ fn measure(
         ));
         (lab.hosts_running(SECOND_WORKLOAD) == [standby.clone()]).then_some(()).context(SECOND_WORKLOAD)
     })?;
-    let begun_ms = clock_ms();
+    let started_at_ms = clock_ms();
     inject_fault(lab, &primary, &standby)?;
     wait::pause(OBSERVATION_TIME);
     lab.wait_until(RECOVERY_TIMEOUT, "both workloads", |lab| {
@@ -252,24 +252,25 @@ fn measure(
             .context("work")
     })?;
     let runs = lab.workload_runs(SECOND_WORKLOAD);
-    let gaps = runs.iter().zip(runs.iter().skip(1)).filter(|(_, later)| later.first_line_at_ms > begun_ms);
+    let gaps =
+        runs.iter().zip(runs.iter().skip(1)).filter(|(_, later)| later.first_line_at_ms > started_at_ms);
     let recovery_ms = gaps
         .map(|(earlier, later)| later.first_line_at_ms - earlier.last_line_at_ms)
-        .fold(writers.longest_gap_ms(begun_ms), u64::max);
+        .fold(writers.longest_gap_ms(started_at_ms), u64::max);
     let detection_record = lab
         .journals()?
         .into_iter()
-        .find(|line| line.boot_ms >= begun_ms && record_kinds.contains(&line.kind.as_str()));
+        .find(|line| line.boot_ms >= started_at_ms && record_kinds.contains(&line.kind.as_str()));
     let detection_ms = (!record_kinds.is_empty())
-        .then(|| detection_record.map(|line| line.boot_ms - begun_ms).context("a record of the fault"))
+        .then(|| detection_record.map(|line| line.boot_ms - started_at_ms).context("a record of the fault"))
         .transpose()?;
 
     lab.load_full_config()?;
     // Rebuild a damaged replica, as an operator would.
-    let damaged = format!(
+    let is_damaged_command = format!(
         "/usr/lib/postgresql/${{PG}}/bin/pg_controldata {DATA_DIR} 2>&1 | grep -q 'CRC checksum does not match'"
     );
-    if lab.run_shell(&primary, &damaged).is_ok() {
+    if lab.run_shell(&primary, &is_damaged_command).is_ok() {
         lab.run_shell(&primary, &format!("palisade copy rebuild db {primary} --reason damaged --yes"))?;
     }
     shell::write(&lab.machine(&primary)?.dir.join("want"), "run", 0o644)?;

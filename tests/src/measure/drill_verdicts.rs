@@ -2,7 +2,7 @@
 //! broken on the host that takes over. With a healthy service it must pass, and report the same outage as an
 //! independent client measures.
 //!
-//! The cluster has two hosts, so the host that takes over also leads the drill. The drill must still test the
+//! The cluster has two hosts, so the host that takes over also runs the drill. The drill must still test the
 //! service as an outside client would see it.
 
 use std::fs::File;
@@ -50,11 +50,11 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 /// # Errors
 /// A broken service passed, or a healthy one did not. With `is_exact`, also if the reported outage differs
 /// from the independent client's.
-pub fn run(count: usize, first: usize, is_exact: bool) -> Result<()> {
+pub fn run(count: usize, first_fault: usize, is_exact: bool) -> Result<()> {
     let lab = start_ready_lab(&LabHardware::read(
         &Path::new(env!("CARGO_MANIFEST_DIR")).join("drills/two-hosts.toml"),
     )?)?;
-    let faults = FAULTS.iter().cycle().skip(first).take(count);
+    let faults = FAULTS.iter().cycle().skip(first_fault).take(count);
     for (number, fault) in (1..).zip(faults.flat_map(|fault| [Some(fault), None])) {
         let summary = play(&lab, number, fault, is_exact)
             .and_then(|summary| check::check_invariants(&lab).map(|()| summary));
@@ -106,11 +106,11 @@ fn play(lab: &Lab, number: usize, fault: Option<&(&str, &str)>, is_exact: bool) 
 fn with_independent_client<T>(lab: &Lab, work: impl FnOnce() -> Result<T>) -> Result<(T, u64)> {
     let netns = format!("/run/netns/{}", lab.network.netns("broker"));
     let (netns, is_over) = (File::open(&netns).context(&netns)?, AtomicBool::new(false));
-    let poll_service = |turn: u32| {
+    let poll_service = |thread_index: u32| {
         let mut answers = Vec::new();
         // Only this thread enters the network namespace.
         let entered_netns = setns(&netns, CloneFlags::CLONE_NEWNET).is_ok();
-        let (period_ms, offset) = (u64::from(THREADS) * 10, u64::from(turn) * 10);
+        let (period_ms, offset) = (u64::from(THREADS) * 10, u64::from(thread_index) * 10);
         while entered_netns && !is_over.load(Ordering::Relaxed) {
             wait::pause(Duration::from_millis(period_ms - (clock_ms() + offset) % period_ms));
             answers.extend(request_once().map(|()| clock_ms()));
@@ -118,7 +118,8 @@ fn with_independent_client<T>(lab: &Lab, work: impl FnOnce() -> Result<T>) -> Re
         answers
     };
     std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..THREADS).map(|turn| scope.spawn(move || poll_service(turn))).collect();
+        let threads: Vec<_> =
+            (0..THREADS).map(|thread_index| scope.spawn(move || poll_service(thread_index))).collect();
         let result = work();
         is_over.store(true, Ordering::Relaxed);
         let mut answers: Vec<u64> =

@@ -1,6 +1,6 @@
 //! Tests drills, which are deliberate faults with a measured recovery. One run kills the processes of a drill
-//! at random moments. The other measures real failovers that happen during a drill. The *leader* is the host
-//! that directs a drill.
+//! at random moments. The other measures real failovers that happen during a drill. The *leader* is the
+//! process that directs a drill.
 
 use std::path::Path;
 use std::time::Duration;
@@ -28,19 +28,19 @@ const SITUATIONS: [&str; 3] = ["alone", DURING_DRILL, DURING_LOSS];
 enum KillTarget {
     Leader,
     LeaderAndScheduler,
-    LeaderWithItsHost,
-    LeaderAndFault,
+    LeaderHost,
+    LeaderAndFaultInjector,
 }
 
 const KILL_TARGETS: [KillTarget; 4] = [
     KillTarget::Leader,
     KillTarget::LeaderAndScheduler,
-    KillTarget::LeaderWithItsHost,
-    KillTarget::LeaderAndFault,
+    KillTarget::LeaderHost,
+    KillTarget::LeaderAndFaultInjector,
 ];
 
-/// Starts five hosts with the default fence budget, which two fences would exhaust if drills counted against
-/// it.
+/// Starts five hosts with the default limit of two automatic fences. A run of drills would exhaust that limit
+/// if drills were counted against it.
 pub(super) fn start_lab() -> Result<Lab> {
     start_ready_lab(&LabHardware::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("drills/hardware.toml"))?)
 }
@@ -49,7 +49,8 @@ pub(super) fn start_lab() -> Result<Lab> {
 pub(super) fn power_on_all(lab: &Lab) -> Result<()> {
     lab.machines.values().try_for_each(|machine| machine.switch_on())?;
     lab.wait_until(RECOVERY_TIMEOUT, "a cluster without problems", |lab| {
-        // The agent needs a few readings to notice that its scheduler was killed.
+        // Check the job scheduler's socket directly, because the agent takes a while to notice that the
+        // scheduler was killed.
         let is_ready = "ss -Hxlp | grep -q palisade-jobs && palisade drill host a --dry-run";
         lab.hardware.hosts.iter().try_for_each(|host| lab.run_shell(host, is_ready))
     })
@@ -62,8 +63,8 @@ pub(super) fn power_on_all(lab: &Lab) -> Result<()> {
 pub fn run_interrupted(count: usize, seed: u64) -> Result<()> {
     let (lab, mut random) = (start_lab()?, Random::new(seed));
     for number in 1..=count {
-        let played = power_on_all(&lab).and_then(|()| play(&lab, number, &mut random));
-        let summary = check::check_invariants(&lab).and(played);
+        let result = power_on_all(&lab).and_then(|()| play(&lab, number, &mut random));
+        let summary = check::check_invariants(&lab).and(result);
         println!(
             "{}",
             summary.map_err(|error| LabError::new(format!("drill {number}: {error}\n{}", lab.dump())))?
@@ -78,11 +79,11 @@ fn play(lab: &Lab, number: usize, random: &mut Random) -> Result<String> {
     let hosts = &lab.hardware.hosts;
     let (kind, kill, ordering_host) =
         (*random.choose(&DRILL_KINDS)?, *random.choose(&KILL_TARGETS)?, random.choose(hosts)?);
-    // Half of the drills hit the workload.
+    // Workload drills, and half of the others, target the host that runs the workload.
     let target = lab.hosts_running("db").pop().filter(|_| kind == "workload" || random.below(2) == 0);
     let target = &target.unwrap_or(random.choose(hosts)?.clone());
     let subject = if kind == "workload" { "db" } else { target };
-    let (boots, name, begun_ms) = (boot_ids(lab)?, format!("drill-{number}"), clock_ms());
+    let (boots, name, started_at_ms) = (boot_ids(lab)?, format!("drill-{number}"), clock_ms());
 
     lab.run_shell(
         ordering_host,
@@ -91,17 +92,17 @@ fn play(lab: &Lab, number: usize, random: &mut Random) -> Result<String> {
     let command_output = || shell::read(&lab.dir.join("shared/begun")).unwrap_or_default();
     let leader =
         &string_at(&await_note(lab, ordering_host, &name, |_| true).context(command_output())?, "led_by");
-    let moment_ms = random.below(LATEST_KILL_MS);
-    wait::pause(Duration::from_millis(moment_ms));
-    // The host of the fault may be off already.
+    let kill_delay_ms = random.below(LATEST_KILL_MS);
+    wait::pause(Duration::from_millis(kill_delay_ms));
+    // Ignore errors: the drill may already have powered the host off.
     let kill_on =
         |host: &str, pattern: &str| drop(lab.run_shell(host, &format!("pkill -KILL -f '{pattern}'")));
     kill_on(ordering_host, "^palisade drill");
     match kill {
         KillTarget::Leader => kill_on(leader, "drill-lea[d]"),
         KillTarget::LeaderAndScheduler => kill_on(leader, "^[^ ]*/palisade-jobs"),
-        KillTarget::LeaderWithItsHost => lab.machine(leader)?.switch_off()?,
-        KillTarget::LeaderAndFault => {
+        KillTarget::LeaderHost => lab.machine(leader)?.switch_off()?,
+        KillTarget::LeaderAndFaultInjector => {
             kill_on(leader, "drill-lea[d]");
             kill_on(target, "drill-faul[t]");
         }
@@ -111,10 +112,12 @@ fn play(lab: &Lab, number: usize, random: &mut Random) -> Result<String> {
     let drill = await_note(lab, bystander, &name, |drill| string_at(drill, "stage") == "ended")?;
     let report = lab.run_cli(bystander, &["drill", "report", &number.to_string()])?.text;
     let fail = |problem: String| {
-        Err(LabError::new(format!("{kind} {subject}, {kill:?} after {moment_ms} ms: {problem}\n{report}")))
+        Err(LabError::new(format!(
+            "{kind} {subject}, {kill:?} after {kill_delay_ms} ms: {problem}\n{report}"
+        )))
     };
     for ((host, before), after) in hosts.iter().zip(boots).zip(boot_ids(lab)?) {
-        if kill == KillTarget::LeaderWithItsHost && host == leader {
+        if kill == KillTarget::LeaderHost && host == leader {
             continue;
         }
         // The report must say that a host was fenced if and only if the host has rebooted.
@@ -122,7 +125,7 @@ fn play(lab: &Lab, number: usize, random: &mut Random) -> Result<String> {
             kind == "host" && host == target && report.contains(&format!("{host} is a member again"));
         // If the process that isolates the target is killed, the target can learn of the fence and leave the
         // cluster before it is powered off. It then does not reboot.
-        let may_have_left = is_reported_fenced && kill == KillTarget::LeaderAndFault;
+        let may_have_left = is_reported_fenced && kill == KillTarget::LeaderAndFaultInjector;
         if ((before != after) != is_reported_fenced && !may_have_left) || !lab.machine(host)?.is_on() {
             return fail(format!("the report does not tell what has become of {host}"));
         }
@@ -138,8 +141,8 @@ fn play(lab: &Lab, number: usize, random: &mut Random) -> Result<String> {
         return fail("the drill has neither passed nor names its interruption".to_owned());
     }
     Ok(format!(
-        "{kill:?} after {moment_ms} ms, over after {} ms: {}",
-        clock_ms() - begun_ms,
+        "{kill:?} after {kill_delay_ms} ms, over after {} ms: {}",
+        clock_ms() - started_at_ms,
         report.lines().next().unwrap_or_default()
     ))
 }

@@ -14,12 +14,14 @@ use crate::scenario::play_text;
 use crate::scenario::step::Condition;
 use crate::suite::run::print_measurement;
 
-/// The delay before a failure grows by this step. The value does not divide any heartbeat interval.
+/// The delay before a failure grows by this step in each run. The step divides no heartbeat interval, so the
+/// failures hit different points of the interval.
 const PHASE_STEP: Duration = Duration::from_millis(37);
 const SLOW_BMC_STEP: &str = "bmc a switches after 7s";
 /// The lengths of the cable pulls in seconds, which are tried in this order on the same cluster.
 const CABLE_PULLS_S: [u64; 3] = [5, 8, 9];
-/// Within this time after the pull of a cable, both Palisade and Pacemaker have fenced the host or spared it.
+/// How long to observe a cluster after a cable is pulled. By then, both Palisade and Pacemaker have decided
+/// whether to fence the host.
 const PULL_OBSERVATION_TIME: Duration = Duration::from_secs(20);
 /// Limits the repetitions of the cable test, because each cluster takes a minute.
 const MAX_CABLE_CLUSTERS: usize = 3;
@@ -72,7 +74,7 @@ fn measure(failure: FailureKind, times: usize) -> Result<bool> {
                 & bench::report_case("disk hangs, shortest", measure_hung_disk(times, "5s")?, Some(8000))
         }
         FailureKind::Cord => {
-            let shortest = LabHardware {
+            let with_minimal_timeouts = LabHardware {
                 watchdog: Some(toml::toml! { timeout = "6s" device_timeout = "1s" margin = "1s" }),
                 timing: toml::toml! { grace = "900ms" },
                 ..LabHardware::with_defaults(3, false, "fast")
@@ -80,7 +82,7 @@ fn measure(failure: FailureKind, times: usize) -> Result<bool> {
             measure_row("cord pulled", Some(17_000), &|phase| {
                 measure_power_cord_pull(&with_watchdog, &["a"], phase)
             })? & measure_row("cord pulled, shortest", Some(8000), &|phase| {
-                measure_power_cord_pull(&shortest, &["a"], phase)
+                measure_power_cord_pull(&with_minimal_timeouts, &["a"], phase)
             })?
         }
         FailureKind::Site => {
@@ -88,8 +90,9 @@ fn measure(failure: FailureKind, times: usize) -> Result<bool> {
             (sites.workload, sites.folders, sites.disk) =
                 (with_watchdog.workload, with_watchdog.folders, with_watchdog.disk);
             sites.fencing.clear();
-            // With the profile `fast`, one retransmission to the witness outlasts the lease, and the wait for the watchdogs begins anew.
-            let shortest = LabHardware {
+            // Keep the timing profile of the sites instead of `fast`. With `fast`, one retransmission to the
+            // witness takes longer than its lease, which restarts the wait for the lost hosts' watchdogs.
+            let with_minimal_timeouts = LabHardware {
                 watchdog: Some(toml::toml! { timeout = "7s" device_timeout = "1s" margin = "1s" }),
                 timing: toml::toml! { grace = "1900ms" },
                 ..sites.clone()
@@ -97,7 +100,7 @@ fn measure(failure: FailureKind, times: usize) -> Result<bool> {
             measure_row("site lost", Some(18_000), &|phase| {
                 measure_power_cord_pull(&sites, &["a", "b"], phase)
             })? & measure_row("site lost, shortest", None, &|phase| {
-                measure_power_cord_pull(&shortest, &["a", "b"], phase)
+                measure_power_cord_pull(&with_minimal_timeouts, &["a", "b"], phase)
             })?
         }
         FailureKind::SlowBmc => {
@@ -126,10 +129,11 @@ fn measure(failure: FailureKind, times: usize) -> Result<bool> {
             })?
         }
         FailureKind::Cable => {
-            let ours = report_tolerated_pull_s("cable pull borne", times, || start_ready_lab(&with_delay))?;
-            let theirs =
+            let palisade_s =
+                report_tolerated_pull_s("cable pull borne", times, || start_ready_lab(&with_delay))?;
+            let pacemaker_s =
                 report_tolerated_pull_s("cable pull borne, Pacemaker", times, start_ready_pacemaker)?;
-            CABLE_PULLS_S.last() == Some(&ours) && ours > theirs
+            CABLE_PULLS_S.last() == Some(&palisade_s) && palisade_s > pacemaker_s
         }
     })
 }
@@ -169,8 +173,8 @@ fn longest_tolerated_pull_s(lab: &mut Lab) -> Result<u64> {
     for pull_s in CABLE_PULLS_S {
         play_text(lab, &format!("unplug a\npass {pull_s}s\nheal"))?;
         wait::pause(PULL_OBSERVATION_TIME.saturating_sub(Duration::from_secs(pull_s)));
-        if let Err(harm) = unharmed.iter().try_for_each(|condition| check(lab, &mark, condition)) {
-            println!("    after a pull of {pull_s} s: {harm}");
+        if let Err(disturbance) = unharmed.iter().try_for_each(|condition| check(lab, &mark, condition)) {
+            println!("    after a pull of {pull_s} s: {disturbance}");
             break;
         }
         tolerated_s = pull_s;
@@ -193,8 +197,8 @@ fn measure_recovery(lab: &mut Lab, phase: Duration, steps: &str) -> Result<u64> 
     client::query_until_answered(lab, SERVICE_NAME, TIMEOUT)?;
     wait::pause(phase);
     play_text(lab, steps)?;
-    let since = clock_ms();
-    Ok(client::query_until_answered(lab, SERVICE_NAME, TIMEOUT)?.at_ms.saturating_sub(since))
+    let since_ms = clock_ms();
+    Ok(client::query_until_answered(lab, SERVICE_NAME, TIMEOUT)?.at_ms.saturating_sub(since_ms))
 }
 
 /// Hangs the disk of a replicated database's primary `times` times. Returns how long clients could not write
@@ -207,7 +211,7 @@ fn measure_hung_disk(times: usize, hang_timeout: &str) -> Result<Vec<u64>> {
     *part = toml::toml! { cluster = cluster hang_timeout = hang_timeout }.into();
     let (mut lab, writers) = databases::start_lab_on(hardware, Some(MAX_FENCE_BUDGET))?;
     let measure_once = |_| {
-        let ((primary, standby), begun) = (databases::primary_and_standby(&lab)?, clock_ms());
+        let ((primary, standby), started_at) = (databases::primary_and_standby(&lab)?, clock_ms());
         databases::inject(&mut lab, DatabaseFault::DiskHangs, &primary, &standby)?;
         lab.wait_until(RECOVERY_TIMEOUT, "a write on the other host", |lab| {
             let started = lab
@@ -220,7 +224,7 @@ fn measure_hung_disk(times: usize, hang_timeout: &str) -> Result<Vec<u64>> {
                 .map(drop)
                 .context("an acknowledged row")
         })?;
-        let gap = writers.longest_gap_ms(begun);
+        let gap = writers.longest_gap_ms(started_at);
         databases::repair_all(&mut lab, &writers)?;
         writers.check_no_rows_lost().map(|_| gap)
     };
@@ -239,9 +243,9 @@ fn measure_stopped_unit(times: usize) -> Result<Vec<u64>> {
         lab.run_shell("a", "palisade workload start db --reason test")?;
         client::query_until_answered(&lab, SERVICE_NAME, TIMEOUT)?;
         wait::pause(Duration::from_secs(1) + PHASE_STEP);
-        let since = clock_ms();
+        let since_ms = clock_ms();
         lab.run_shell("a", "systemctl stop db")?;
-        Ok(client::query_until_answered(&lab, SERVICE_NAME, TIMEOUT)?.at_ms.saturating_sub(since))
+        Ok(client::query_until_answered(&lab, SERVICE_NAME, TIMEOUT)?.at_ms.saturating_sub(since_ms))
     };
     (0..times).map(measure_once).collect()
 }

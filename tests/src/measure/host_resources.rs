@@ -17,17 +17,17 @@ use crate::suite::run::print_measurement;
 const MEMORY_BUDGET_KIB: u64 = 32 * 1024;
 /// The budget as a percentage of one core, including child processes.
 const CPU_BUDGET_PERCENT: f64 = 2.0;
-/// The agent, the watchdog feeder, the database keeper and its supervisor, the guest keeper, the job
-/// scheduler and the web UI.
+/// The number of Palisade processes: the agent, the watchdog feeder, the database monitor and its supervisor,
+/// the guest monitor, the job scheduler and the web UI.
 const EXPECTED_PROCESSES: usize = 7;
 /// The period of the least frequent background task.
 const SAMPLE_PERIOD: Duration = Duration::from_secs(30);
 
-/// Samples `turns` periods, and returns whether the host is within its budgets.
+/// Samples `period_count` periods, and returns whether the host is within its budgets.
 ///
 /// # Errors
 /// The cluster did not come up, or a process has ended.
-pub fn run(turns: usize) -> Result<bool> {
+pub fn run(period_count: usize) -> Result<bool> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("guests/idle");
     let mut lab = Lab::build(&LabHardware::read(&folder.join("hardware.toml"))?)?;
     play_text(
@@ -43,17 +43,17 @@ pub fn run(turns: usize) -> Result<bool> {
             "expected {EXPECTED_PROCESSES} processes, and found {processes:?}"
         )));
     }
-    println!("\nan idle host, {turns} times {} s", SAMPLE_PERIOD.as_secs());
+    println!("\nan idle host, {period_count} times {} s", SAMPLE_PERIOD.as_secs());
     let read_ticks = || processes.iter().map(|(_, pid)| read_cpu_ticks(*pid)).collect::<Result<Vec<_>>>();
-    let percent = |ticks: u64, turns: usize| {
-        100.0 * ticks as f64 / TICKS_PER_S / SAMPLE_PERIOD.as_secs_f64() / turns as f64
+    let percent = |ticks: u64, period_count: usize| {
+        100.0 * ticks as f64 / TICKS_PER_S / SAMPLE_PERIOD.as_secs_f64() / period_count as f64
     };
     let total_ticks = || {
         read_ticks()
             .map(|all| all.iter().map(|ticks| ticks.process_ticks + ticks.children_ticks).sum::<u64>())
     };
     let (first, mut cpu_percentages) = (read_ticks()?, Vec::new());
-    for _ in 0..turns {
+    for _ in 0..period_count {
         let before = total_ticks()?;
         wait::pause(SAMPLE_PERIOD);
         cpu_percentages.push(percent(total_ticks()? - before, 1));
@@ -74,8 +74,8 @@ pub fn run(turns: usize) -> Result<bool> {
     let mut memory_kib = 0;
     for (((name, pid), first), last) in processes.iter().zip(first).zip(last) {
         let (own, children) = (
-            percent(last.process_ticks - first.process_ticks, turns),
-            percent(last.children_ticks - first.children_ticks, turns),
+            percent(last.process_ticks - first.process_ticks, period_count),
+            percent(last.children_ticks - first.children_ticks, period_count),
         );
         let (kib, file_kib) = (read_memory_kib(*pid, "Pss:")?, read_memory_kib(*pid, "Pss_File:")?);
         memory_kib += kib;

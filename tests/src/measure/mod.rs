@@ -89,7 +89,7 @@ pub fn wait_for(lab: &Lab, mark: &LabMark, limit: Duration, condition: &Conditio
 
 /// The timing of a failover after a host crash.
 #[derive(Clone, Debug)]
-pub struct Death {
+pub struct FailoverTiming {
     /// When the host was powered off, according to [`clock_ms`].
     pub killed_ms: u64,
     /// When the workload wrote its first log line on a surviving host.
@@ -98,7 +98,7 @@ pub struct Death {
     pub survivor: String,
 }
 
-impl Death {
+impl FailoverTiming {
     /// The failover time in milliseconds.
     #[must_use]
     pub fn total_ms(&self) -> u64 {
@@ -110,7 +110,7 @@ impl Death {
 ///
 /// # Errors
 /// No host took over in time, or a host did so before the victim was confirmed to be off.
-pub fn kill_and_wait(lab: &Lab, victim: &str) -> Result<Death> {
+pub fn kill_and_wait(lab: &Lab, victim: &str) -> Result<FailoverTiming> {
     let mark = LabMark::now(lab)?;
     let killed_ms = clock_ms();
     lab.machine(victim)?.switch_off()?;
@@ -123,5 +123,5 @@ pub fn kill_and_wait(lab: &Lab, victim: &str) -> Result<Death> {
         .into_iter()
         .find(|run| run.first_line_at_ms >= killed_ms && run.host != victim);
     let run = crate::lab::error::Context::context(first, "the survivor's first line")?;
-    Ok(Death { killed_ms, running_ms: run.first_line_at_ms, survivor: run.host })
+    Ok(FailoverTiming { killed_ms, running_ms: run.first_line_at_ms, survivor: run.host })
 }

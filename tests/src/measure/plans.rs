@@ -1,6 +1,6 @@
-//! Checks that a plan of ten steps completes although the host that runs it crashes during one of the steps.
-//! The plan is defined in `tests/drills/hardware.toml`. A step may have a `done` command, which tells the
-//! next host whether the step has already taken effect.
+//! Checks that a plan (an automated runbook) of ten steps completes although the host that runs it crashes
+//! during one of the steps. The plan is defined in `tests/drills/hardware.toml`. A step may have a `done`
+//! command, which tells the next host whether the step has already taken effect.
 
 use std::fs;
 
@@ -30,8 +30,8 @@ pub fn run_interrupted(steps: &[usize]) -> Result<()> {
     let lab = start_lab()?;
     shell::write(&lab.dir.join("shared/step"), STEP_SCRIPT, 0o644)?;
     for (number, step) in (1..).zip(steps) {
-        let played = power_on_all(&lab).and_then(|()| play(&lab, number, *step));
-        let summary = check::check_invariants(&lab).and(played);
+        let result = power_on_all(&lab).and_then(|()| play(&lab, number, *step));
+        let summary = check::check_invariants(&lab).and(result);
         println!(
             "step {step}: {}",
             summary.map_err(|error| LabError::new(format!("step {step}: {error}\n{}", lab.dump())))?
@@ -51,11 +51,11 @@ fn play(lab: &Lab, number: u64, step: usize) -> Result<String> {
         lab.run_cli(host, &["plan", "run", "ten", "--reason", "test", "--yes", "--no-wait"])
             .map(|output| output.exit_code)
     };
-    let (one, other) = std::thread::scope(|scope| {
+    let (first_result, other) = std::thread::scope(|scope| {
         let other = scope.spawn(|| run("a"));
         (run("c"), other.join())
     });
-    let mut codes = [one?, other.ok().context("the second operator")??];
+    let mut codes = [first_result?, other.ok().context("the second operator")??];
     codes.sort_unstable();
     if codes != [Some(0), Some(1)] {
         return Err(LabError::new(format!("two orders at once have ended with {codes:?}")));
@@ -85,10 +85,10 @@ fn play(lab: &Lab, number: u64, step: usize) -> Result<String> {
     let expected_runs = |script_step: &usize| {
         vec![script_step.to_string(); if *script_step == step && step == REPEATED_STEP { 2 } else { 1 }]
     };
-    let (ran, expected) =
+    let (actual_runs, expected) =
         (shell::read(&log)?, STEPS_WITH_SCRIPT.iter().flat_map(expected_runs).collect::<Vec<_>>());
-    if string_at(&plan, "state/is") != "done" || !ran.lines().eq(&expected) {
-        return Err(LabError::new(format!("the programs {ran:?} have run, and the plan is {plan}")));
+    if string_at(&plan, "state/is") != "done" || !actual_runs.lines().eq(&expected) {
+        return Err(LabError::new(format!("the programs {actual_runs:?} have run, and the plan is {plan}")));
     }
     lab.wait_until(RECOVERY_TIMEOUT, "db on d", |lab| {
         (lab.hosts_running("db") == ["d"]).then_some(()).context("a run on d")

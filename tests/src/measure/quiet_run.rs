@@ -47,7 +47,7 @@ pub fn run(profile: &str, duration: Duration) -> Result<bool> {
         LabHardware { watchdog: Some(toml::Table::new()), ..LabHardware::with_defaults(3, false, profile) };
     let mut lab = start_ready_lab(&hardware)?;
     hardware.hosts.iter().try_for_each(|host| test_watchdog(&mut lab, host))?;
-    // The other hosts record the return of the last host a moment later.
+    // Each watchdog test reboots a host. Wait until the others have recorded the return of the last one.
     wait::pause(Duration::from_secs(3));
     let cores = std::thread::available_parallelism().context("the number of cores")?.get();
     let mark = check::LabMark::now(&lab)?;

@@ -91,28 +91,28 @@ pub(super) struct TwoSiteLab {
 pub fn run(times: usize, is_async: bool) -> Result<()> {
     let mut sites = TwoSiteLab::start(is_async)?;
     for _ in 0..times {
-        let lost_at = clock_ms();
-        let (_, lost) = sites.inject(&SITE_LOST)?;
+        let lost_at_ms = clock_ms();
+        let (_, failover_gaps) = sites.inject(&SITE_LOST)?;
         let missing = if is_async { sites.writers.forget_missing_rows()? } else { Vec::new() };
-        let oldest = Duration::from_millis(
-            missing.iter().map(|at_ms| lost_at.saturating_sub(*at_ms)).max().unwrap_or(0),
+        let oldest_lost_write_age = Duration::from_millis(
+            missing.iter().map(|at_ms| lost_at_ms.saturating_sub(*at_ms)).max().unwrap_or(0),
         );
-        if oldest > MAX_LOSS {
+        if oldest_lost_write_age > MAX_LOSS {
             return Err(LabError::new(format!(
-                "the writes of {oldest:?} are lost, and `max_loss` is {MAX_LOSS:?}"
+                "the writes of {oldest_lost_write_age:?} are lost, and `max_loss` is {MAX_LOSS:?}"
             )));
         }
         println!(
             "the site is lost: no write for {} ms, no answer by name for {} ms, {} rows lost",
-            lost.database_ms,
-            lost.dns_client_ms,
+            failover_gaps.database_ms,
+            failover_gaps.dns_client_ms,
             missing.len()
         );
-        let back = sites.bring_back()?;
+        let failback_gaps = sites.fail_back()?;
         println!(
             "site back: no write for {} ms, no answer by name for {} ms, all {} rows there",
-            back.database_ms,
-            back.dns_client_ms,
+            failback_gaps.database_ms,
+            failback_gaps.dns_client_ms,
             sites.writers.check_no_rows_lost()?
         );
     }
@@ -136,22 +136,22 @@ impl TwoSiteLab {
     /// Injects a disaster, and waits for the recovery. Returns the milliseconds until its detection, and the
     /// outages that the clients saw.
     pub(super) fn inject(&mut self, disaster: &Disaster) -> Result<(u64, Gaps)> {
-        let begun_ms = clock_ms();
+        let started_at_ms = clock_ms();
         (disaster.apply)(&mut self.lab)?;
         let mut noticed_ms = 0;
         self.wait("a record of the disaster", |lab| {
             let is_detection = |line: &&crate::lab::journal::ObservedJournalLine| {
-                line.boot_ms >= begun_ms && disaster.detection_records.contains(&line.kind.as_str())
+                line.boot_ms >= started_at_ms && disaster.detection_records.contains(&line.kind.as_str())
             };
             noticed_ms = lab.journals()?.iter().find(is_detection).context("a record")?.boot_ms;
             Ok(())
         })?;
         self.await_answers(disaster.expected_placement, noticed_ms)?;
-        Ok((noticed_ms - begun_ms, self.gaps(begun_ms)))
+        Ok((noticed_ms - started_at_ms, self.gaps(started_at_ms)))
     }
 
     /// Repairs everything, and runs `palisade site back north`.
-    pub(super) fn bring_back(&mut self) -> Result<Gaps> {
+    pub(super) fn fail_back(&mut self) -> Result<Gaps> {
         self.lab.network.heal(None)?;
         for host in NORTH_HOSTS {
             self.lab.bmc(host)?.unplug();
@@ -163,10 +163,10 @@ impl TwoSiteLab {
         // Force a checkpoint. The old primary can be rewound only after the new primary's first checkpoint,
         // which PostgreSQL would spread over a minute.
         self.lab.run_shell("c", "runuser -u postgres -- psql -c checkpoint")?;
-        let begun_ms = clock_ms();
+        let started_at_ms = clock_ms();
         self.lab.run_shell("d", "palisade site back north").map_err(|error| self.with_diagnostics(&error))?;
         self.await_answers(("a", NORTH_ADDRESS), clock_ms())?;
-        let gaps = self.gaps(begun_ms);
+        let gaps = self.gaps(started_at_ms);
         self.await_ready()?;
         self.writers
             .check_no_rows_lost()

@@ -3,8 +3,8 @@
 //! settings.
 //!
 //! The test acts as the UPS, and writes its status to a file that the driver `dummy-ups` on host `a` reads.
-//! Like a real UPS, it switches its outlets off and on some time after Debian's shutdown hook has ordered
-//! that, even if mains power has returned.
+//! Like a real UPS, it switches its outlets off and on some time after it receives the power-off command from
+//! Debian's shutdown hook, even if mains power has returned.
 
 use std::fs;
 use std::path::Path;
@@ -17,7 +17,8 @@ use crate::lab::{Lab, clock_ms, shell, wait};
 use crate::scenario::check;
 
 const TIMEOUT: Duration = Duration::from_secs(180);
-/// The time from the order to the UPS until its outlets are off (`offdelay` in usbhid-ups(8)).
+/// The delay between the power-off command and the UPS switching its outlets off (`offdelay` in
+/// usbhid-ups(8)).
 const OFF_DELAY: Duration = Duration::from_secs(20);
 /// The cluster must stay healthy for this long, so that a shutdown that is still in progress would be
 /// noticed.
@@ -68,7 +69,7 @@ pub fn run_at_each_second(events: &[PowerEvent], seconds: std::ops::Range<u64>) 
 }
 
 fn play(lab: &Lab, event: PowerEvent, delay: Duration) -> Result<String> {
-    let (ups, boots) = (SimulatedUps(lab), boot_ids(lab)?);
+    let (ups, initial_boot_ids) = (SimulatedUps(lab), boot_ids(lab)?);
     ups.set_status("OB LB")?;
     if matches!(event, PowerEvent::LowAgain | PowerEvent::DarkAgain) {
         ups.execute_shutdown_order()?;
@@ -79,7 +80,7 @@ fn play(lab: &Lab, event: PowerEvent, delay: Duration) -> Result<String> {
         PowerEvent::LowAgain => ups.set_status("OB LB").and_then(|()| ups.execute_shutdown_order())?,
         PowerEvent::BatteryDies | PowerEvent::DarkAgain => ups.cycle_outlets()?,
     }
-    let (begun_ms, mut healthy_since, mut shutdown_result) = (clock_ms(), None, Ok(()));
+    let (started_at_ms, mut healthy_since, mut shutdown_result) = (clock_ms(), None, Ok(()));
     lab.wait_until(TIMEOUT, "a cluster that runs everything", |lab| {
         if ups.order_file().exists() {
             shutdown_result = ups.execute_shutdown_order();
@@ -94,9 +95,9 @@ fn play(lab: &Lab, event: PowerEvent, delay: Duration) -> Result<String> {
         (Duration::from_millis(clock_ms() - *since_ms) >= STABLE_PERIOD).then_some(()).context("a quiet time")
     })?;
     shutdown_result?;
-    let booted = boots.iter().zip(boot_ids(lab)?).filter(|(old, new)| *old != new).count();
-    let took_ms = healthy_since.map_or(0, |(_, since_ms)| since_ms - begun_ms);
-    Ok(format!("{booted} hosts have booted, and all runs {took_ms} ms after the mains returned"))
+    let rebooted_count = initial_boot_ids.iter().zip(boot_ids(lab)?).filter(|(old, new)| *old != new).count();
+    let took_ms = healthy_since.map_or(0, |(_, since_ms)| since_ms - started_at_ms);
+    Ok(format!("{rebooted_count} hosts have booted, and all runs {took_ms} ms after the mains returned"))
 }
 
 fn boot_ids(lab: &Lab) -> Result<Vec<String>> {

@@ -1,5 +1,6 @@
 //! Simulates a year of maintenance and faults on one cluster, so that each event meets the state that earlier
-//! events have left behind. *Judges* check the cluster after each event. See `tests/year/README.md`.
+//! events have left behind. After each event, *judges* (independent checks of one rule each) examine the
+//! cluster. See `tests/year/README.md`.
 //!
 //! This module only chooses the events. Every action on the cluster is a scenario step, so `lab play` can
 //! replay a failed year.
@@ -37,29 +38,27 @@ pub fn prepare() -> Result<()> {
 
 /// Plays `count` random events.
 ///
-/// # Errors
-/// A judge has objected, or a step has failed.
+/// # Errors A judge found a violation, or a step failed.
 pub fn run(count: usize, seed: u64) -> Result<()> {
     let (table, mut random) = (EventTable::read()?, Random::new(seed));
-    let (begun, events) = (Instant::now(), table.draw_shuffled(count, &mut random)?);
+    let (started_at, events) = (Instant::now(), table.draw_shuffled(count, &mut random)?);
     let mut year = YearRun::start(seed)?;
     for (number, (name, event)) in (1..).zip(events) {
-        let crashes = random.below(CRASH_ONE_IN) == 0;
-        let played = play(&mut year, &format!("{number}. {name}"), event, crashes, &mut random);
-        played.map_err(|failure| year.to_error(&failure))?;
+        let should_crash_host = random.below(CRASH_ONE_IN) == 0;
+        let result = play(&mut year, &format!("{number}. {name}"), event, should_crash_host, &mut random);
+        result.map_err(|failure| year.to_error(&failure))?;
     }
     year.add_heading("the end of the year");
     judges::check_all_backups(&mut year).map_err(|failure| year.to_error(&failure))?;
     year.finish()?;
-    println!("figure: {count} events in {} s", begun.elapsed().as_secs());
+    println!("figure: {count} events in {} s", started_at.elapsed().as_secs());
     println!("{count} passed, 0 failed");
     Ok(())
 }
 
 /// Plays each event that breaks a rule on purpose.
 ///
-/// # Errors
-/// The judge of that rule has not objected.
+/// # Errors The judge of that rule did not detect the violation.
 pub fn run_sabotage(seed: u64) -> Result<()> {
     let (table, mut random) = (EventTable::read()?, Random::new(seed));
     let (mut year, mut count) = (YearRun::start(seed)?, 0);
@@ -87,14 +86,14 @@ pub fn run_interactive(seed: u64) -> Result<()> {
     for name in std::io::stdin().lines() {
         let name = name.context("the standard input")?;
         let event = EventTable::read().and_then(|table| table.find(name.trim()));
-        let played = event.map_err(StepFailure::from).and_then(|event| {
+        let result = event.map_err(StepFailure::from).and_then(|event| {
             play(&mut year, &name, &event, false, &mut random).or_else(|failure| {
                 println!("FAILED {failure}");
                 failed.push(name.clone());
                 recover(&mut year, &event)
             })
         });
-        if let Err(failure) = played {
+        if let Err(failure) = result {
             println!("FAILED {failure}");
             failed.push(name);
         }
@@ -110,7 +109,7 @@ fn play(
     year: &mut YearRun,
     title: &str,
     event: &YearEvent,
-    crashes: bool,
+    should_crash_host: bool,
     random: &mut Random,
 ) -> StepResult {
     // Each event gets its own generator, so that the cluster's behaviour in one event cannot change the
@@ -124,16 +123,16 @@ fn play(
     }
     year.play(&event.steps)?;
     if event.is_silent_damage {
-        judges::check_promise_despite_damage(year, &mut random)?;
+        judges::check_failover_despite_damage(year, &mut random)?;
     }
     year.play(&event.repair)?;
     if event.must_be_harmless {
         judges::check_no_harm(year)?;
     }
-    if crashes {
-        judges::check_failover_promise(year, &mut random)?;
+    if should_crash_host {
+        judges::check_failover_when_healthy(year, &mut random)?;
     }
-    judges::check_calm(year)?;
+    judges::check_cluster_settles(year)?;
     judges::check_data(year)
 }
 
@@ -142,6 +141,6 @@ fn recover(year: &mut YearRun, event: &YearEvent) -> StepResult {
     for step in event.repair.lines().chain(event.undo.lines()).chain(["thaw a", "thaw b", "boot a b"]) {
         year.try_play(step);
     }
-    judges::check_calm(year)?;
+    judges::check_cluster_settles(year)?;
     judges::check_data(year)
 }

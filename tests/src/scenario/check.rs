@@ -21,8 +21,8 @@ use crate::lab::{Lab, api, clock_ms, shell, snmp};
 /// The kind of proof that an agent records after a BMC has reported a host as off.
 const POWER_OFF: &str = "power_off";
 
-/// A point in time from which conditions count events. The step `mark` sets it, and the default is the start
-/// of the lab.
+/// The point in time from which conditions consider events. The step `mark` sets it, and the default is the
+/// start of the lab.
 #[derive(Clone, Debug, Default)]
 pub struct LabMark {
     /// The sequence number of the next journal line, by host.
@@ -31,7 +31,7 @@ pub struct LabMark {
     bmc_commands: BTreeMap<String, usize>,
     /// The latest run of each workload.
     running: BTreeMap<String, WorkloadRun>,
-    /// Records with a later time do not count.
+    /// Records written after this time are ignored.
     until_ms: Option<u64>,
 }
 
@@ -115,7 +115,8 @@ pub fn check(lab: &Lab, mark: &LabMark, condition: &Condition) -> Result<()> {
             ensure(quorate.len() <= 1, || format!("quorate: {quorate:?}"))
         }
         Condition::Armed(hosts) => hosts.iter().try_for_each(|victim| {
-            // The coordinator fences, or its deputy if the coordinator is the victim. Steps list them first.
+            // The first host in the list is the coordinator, which fences all others. The second host fences
+            // the coordinator.
             let fencer = hosts.iter().find(|host| *host != victim);
             fencer.map_or(Ok(()), |fencer| check_armed(lab, fencer, victim))
         }),
@@ -149,16 +150,16 @@ pub fn check(lab: &Lab, mark: &LabMark, condition: &Condition) -> Result<()> {
                 format!("{host} was fenced ({power_off_count} orders to its BMC)")
             })
         }),
-        Condition::Reaches(source, other, expected) => {
+        Condition::Reaches(source_host, other, expected) => {
             let address = host_address(1, lab.hardware.host_id(other)?);
             // Retry when success is expected. On a busy machine, starting the probe can use up its whole
             // timeout.
             let mut reached = false;
             for _ in 0..if *expected { 5 } else { 1 } {
-                reached = reached || lab.network.can_reach(source, &address)?;
+                reached = reached || lab.network.can_reach(source_host, &address)?;
             }
             ensure(reached == *expected, || {
-                format!("{source} {} {other}", if reached { "reaches" } else { "does not reach" })
+                format!("{source_host} {} {other}", if reached { "reaches" } else { "does not reach" })
             })
         }
         Condition::SwitchPortOpen(port, expected) => {
@@ -304,11 +305,11 @@ pub fn check_invariants(lab: &Lab) -> Result<()> {
         let lines = lab.journal(host)?;
         for (position, line) in lines.iter().enumerate() {
             if line.kind == "dead" && json_string(line.event.get("proof")) == POWER_OFF {
-                let victim = name(line.event.get("victim"));
+                let victim = host_name(line.event.get("victim"));
                 // SAFE-4: a power-off proof must be based on a reading from the fence device, so the device's
                 // answer must come earlier in the same journal.
                 let has_reading = lines.iter().take(position).any(|earlier| {
-                    earlier.kind == "order_answered" && name(earlier.event.get("victim")) == victim
+                    earlier.kind == "order_answered" && host_name(earlier.event.get("victim")) == victim
                 });
                 if !has_reading {
                     return Err(LabError::new(format!(
@@ -371,9 +372,10 @@ fn check_armed(lab: &Lab, fencer: &str, victim: &str) -> Result<()> {
     let status = api::status(lab.machine(fencer)?)?;
     // Without CAP_SYS_RESOURCE, the agent cannot protect itself from the out-of-memory killer. That is a
     // limitation of the lab's container, so ignore it.
-    let missing = json_strings(status.get("not_armed"));
-    let missing: Vec<_> = missing.iter().filter(|reason| !reason.contains("out-of-memory")).collect();
-    ensure(missing.is_empty(), || format!("{fencer} is not armed: {missing:?}"))?;
+    let not_armed_reasons = json_strings(status.get("not_armed"));
+    let not_armed_reasons: Vec<_> =
+        not_armed_reasons.iter().filter(|reason| !reason.contains("out-of-memory")).collect();
+    ensure(not_armed_reasons.is_empty(), || format!("{fencer} is not armed: {not_armed_reasons:?}"))?;
     let paths = status.get("fence_paths").and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
     let paths: Vec<_> = paths.iter().filter(|path| json_string(path.get("fences")) == victim).collect();
     let proven = |path: &&Value| path.get("proven_ms").is_some_and(Value::is_number);
@@ -458,7 +460,8 @@ fn was_fenced(lab: &Lab, mark: &LabMark, host: &str) -> Result<bool> {
 }
 
 fn proofs(lines: &[ObservedJournalLine], host: &str) -> Vec<String> {
-    let deaths = lines.iter().filter(|line| line.kind == "dead" && name(line.event.get("victim")) == host);
+    let deaths =
+        lines.iter().filter(|line| line.kind == "dead" && host_name(line.event.get("victim")) == host);
     deaths.map(|line| json_string(line.event.get("proof"))).collect()
 }
 
@@ -473,8 +476,8 @@ fn kinds(lines: &[ObservedJournalLine]) -> Vec<&str> {
 
 /// Returns the host name from a journal value of the form `{"host": ..., "life": ...}`.
 #[must_use]
-pub fn name(who: Option<&Value>) -> String {
-    json_string(who.and_then(|who| who.get("host")))
+pub fn host_name(value: Option<&Value>) -> String {
+    json_string(value.and_then(|value| value.get("host")))
 }
 
 fn json_string(value: Option<&Value>) -> String {

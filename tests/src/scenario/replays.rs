@@ -13,8 +13,8 @@ use crate::lab::{Lab, earlier_release_binary, shell};
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The end of the message with which `palisade replay` rejects a recording from another version.
 const OTHER_VERSION_MESSAGE: &str = "Replay it with the version that recorded it";
-/// A larger cluster is frozen first. Its hosts would take CPU time from the replays, and their recordings
-/// would keep growing.
+/// A cluster with more hosts than this is frozen before the replays. Otherwise its hosts would take CPU time
+/// from the replays, and their recordings would keep growing.
 const MAX_RUNNING_HOSTS: usize = 8;
 /// How many lines of output to show for a failed replay.
 const SHOWN_LINES: usize = 30;
@@ -43,24 +43,24 @@ pub fn check(lab: &Lab, name: &str) -> Result<()> {
         };
         for source in sources {
             let source = source.display().to_string();
-            let mut replayed = replay(lab.palisade_path(), &source)?;
+            let mut replay_output = replay(lab.palisade_path(), &source)?;
             if let Some(release) = earlier_release
-                && replayed.text.contains(OTHER_VERSION_MESSAGE)
-                && !replayed.text.contains("FIRST DIFFERENCE")
+                && replay_output.text.contains(OTHER_VERSION_MESSAGE)
+                && !replay_output.text.contains("FIRST DIFFERENCE")
             {
-                replayed = replay(&earlier_release_binary(release)?, &source)?;
+                replay_output = replay(&earlier_release_binary(release)?, &source)?;
             }
-            if replayed.exit_code != Some(0) {
+            if replay_output.exit_code != Some(0) {
                 let location_note = preserve_for_debugging(&journal, name, host);
-                let lines: Vec<&str> = replayed.text.lines().collect();
+                let lines: Vec<&str> = replay_output.text.lines().collect();
                 let last_lines = lines.get(lines.len().saturating_sub(SHOWN_LINES)..).unwrap_or_default();
                 return Err(LabError::new(format!(
                     "{host}: `palisade replay {source}` ended with {:?}{location_note}:\n{}",
-                    replayed.exit_code,
+                    replay_output.exit_code,
                     last_lines.join("\n")
                 )));
             }
-            println!("         {host}: {}", replayed.text.trim_end().lines().last().unwrap_or_default());
+            println!("         {host}: {}", replay_output.text.trim_end().lines().last().unwrap_or_default());
         }
     }
     Ok(())

@@ -9,8 +9,7 @@ use super::step::{ExpectedAlarm, ExpectedPlacement, ExpectedReplica, ExpectedRep
 use crate::lab::Lab;
 use crate::lab::error::{Context, LabError, Result};
 
-/// How the field `does` begins once the process that manages a replica has promoted it. No other JSON field
-/// reports this.
+/// The prefix of a replica's JSON field `does` once its promotion has finished. No other field reports this.
 const PRIMARY_ACTIVITY_PREFIX: &str = "is the primary";
 
 /// Checks that the CLI on the host `observer` reports `state`.
@@ -19,7 +18,7 @@ const PRIMARY_ACTIVITY_PREFIX: &str = "is the primary";
 /// The command has failed, or reports another state.
 pub fn check(lab: &Lab, observer: &str, state: &ExpectedState) -> Result<()> {
     let arguments: &[&str] = match state {
-        // Earlier releases do not know the command by the name `replica`.
+        // Use the old name `copy`, because earlier releases have no command `replica`.
         ExpectedState::Replica(replica) => &["copy", "list", &replica.workload, "--json"],
         ExpectedState::Workload(_) | ExpectedState::LocalWorkload(..) => &["workload", "list", "--json"],
         ExpectedState::Guest(_) => &["guest", "list", "--json"],
@@ -37,14 +36,15 @@ pub fn check(lab: &Lab, observer: &str, state: &ExpectedState) -> Result<()> {
     if matches_state(state, observer, &report) { Ok(()) } else { Err(LabError::new(output)) }
 }
 
-/// Whether `coded`, a journal record or an entry of `alarm_codes`, matches `alarm`. `message` is the alarm's
+/// Whether `alarm_json`, a journal record or an entry of `alarm_codes`, matches `alarm`. `message` is the alarm's
 /// human-readable text.
 #[must_use]
-pub fn matches_alarm(alarm: &ExpectedAlarm, coded: &Value, message: &str) -> bool {
-    let subject = field(coded, "about").as_object();
-    let is_named = |name: &String| subject.is_some_and(|subject| subject.values().any(|part| part == name));
-    field(coded, "code") == &alarm.code
-        && alarm.subjects.iter().all(is_named)
+pub fn matches_alarm(alarm: &ExpectedAlarm, alarm_json: &Value, message: &str) -> bool {
+    let subject = field(alarm_json, "about").as_object();
+    let has_subject =
+        |name: &String| subject.is_some_and(|subject| subject.values().any(|part| part == name));
+    field(alarm_json, "code") == &alarm.code
+        && alarm.subjects.iter().all(has_subject)
         && message.contains(&alarm.text)
 }
 
@@ -69,8 +69,8 @@ fn matches_state(state: &ExpectedState, observer: &str, report: &Value) -> bool 
     }
 }
 
-/// Follows the rules of `ReplicaStatus::takeover_readiness`, which produces the column `IN SYNC` of
-/// `palisade replica list`.
+/// Whether a reported replica matches the expected one. This follows the rules of
+/// `ReplicaStatus::takeover_readiness`, which produces the column `IN SYNC` of `palisade replica list`.
 fn matches_replica(replica: &ExpectedReplica, reported: &Value) -> bool {
     let is_current = field(reported, "complete") == true && field(reported, "answered") == true;
     let can_take_over = field(reported, "cannot_take_over").is_null();
@@ -87,8 +87,9 @@ fn matches_replica(replica: &ExpectedReplica, reported: &Value) -> bool {
         && replica.host.as_ref().is_none_or(|host| field(reported, "host") == host)
 }
 
-/// The field `on` also lists hosts that are still starting or stopping the workload, so more fields have to
-/// be checked. Only the host that runs a guest knows whether the guest is paused.
+/// Whether a row of `palisade workload list` matches the expected placement. The field `on` also lists hosts
+/// that are still starting or stopping the workload, so more fields have to be checked. Only the host that
+/// runs a guest knows whether the guest is paused.
 fn matches_workload(workload: &ExpectedPlacement, observer: &str, row: &Value) -> bool {
     let runs_here = workload.host.as_deref() == Some(observer);
     field(row, "desired") == &workload.state
@@ -105,7 +106,8 @@ fn matches_guest(guest: &ExpectedPlacement, row: &Value) -> bool {
         && has_failover_targets(guest, row)
 }
 
-/// A host without quorum reports no list at all, which must not match an expected empty list.
+/// Whether `row` lists the expected failover targets. A host without quorum reports no list at all, which
+/// must not match an expected empty list.
 fn has_failover_targets(placement: &ExpectedPlacement, row: &Value) -> bool {
     let reported = field(row, "can_run_on").as_array();
     placement
@@ -114,10 +116,14 @@ fn has_failover_targets(placement: &ExpectedPlacement, row: &Value) -> bool {
         .is_none_or(|expected_hosts| reported.is_some_and(|hosts| hosts == expected_hosts))
 }
 
-/// Returns `None` if the status has no `alarm_codes`.
+/// Returns whether the status has this alarm, or `None` if the status has no `alarm_codes`.
 fn has_alarm(alarm: &ExpectedAlarm, status: &Value) -> Option<bool> {
     let mut alarms = field(status, "alarm_codes").as_array()?.iter().zip(list(status, "alarms"));
-    Some(alarms.any(|(coded, message)| matches_alarm(alarm, coded, message.as_str().unwrap_or_default())))
+    Some(
+        alarms.any(|(alarm_json, message)| {
+            matches_alarm(alarm, alarm_json, message.as_str().unwrap_or_default())
+        }),
+    )
 }
 
 fn row<'a>(rows: &'a Value, key: &str, name: &str) -> Option<&'a Value> {
@@ -188,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_workload_runs_only_if_one_host_has_started_it() {
+    fn a_workload_matches_running_only_when_fully_started_on_one_host() {
         let running = json!({ "name": "vm", "desired": "running", "on": ["a"], "can_run_on": ["b"], "here": "running" });
         let condition = "workload vm running on a with failover to b";
         assert!(evaluate(condition, &json!([running])));

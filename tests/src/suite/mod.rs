@@ -133,6 +133,7 @@ fn scenario_and_variants(folder: &Path, name: String) -> Result<Vec<SuiteTest>> 
 struct CommandEntry {
     test: TestLabel,
     run: String,
+    /// If not empty, the entry defines one test for each value, which the command receives as `$PIECE`.
     #[serde(default)]
     pieces: Vec<toml::Value>,
 }

@@ -18,8 +18,8 @@ pub const FIGURE: &str = "figure: ";
 /// The environment variable for the directory with `lab` and the binaries under test, if that is not Cargo's
 /// default.
 const PROGRAMS_VAR: &str = "PALISADE_PROGRAMS";
-/// The environment variable with the first entry of [`results::commits`] at build time. Without it, no result
-/// is stored.
+/// The environment variable with the commit from which the binaries were built, in the format of
+/// [`results::commits`]. Without it, no result is stored.
 const COMMIT_VAR: &str = "PALISADE_COMMIT";
 /// How many lines of the error, and of the end of the output, to print for a failed test.
 const LAST_LINES: usize = 25;
@@ -39,7 +39,7 @@ pub fn run(test: &SuiteTest, lab: &Path) -> Result<()> {
         }
         None => Ok(()),
     };
-    // This result remains if the process is killed.
+    // Store a provisional result, which remains if this process is killed.
     store_outcome(TestOutcome::Unfinished, 0, String::new())?;
 
     let log = log_path(&test.name);
@@ -103,7 +103,8 @@ fn seed_for_commit(commit: &str) -> u32 {
 fn execute(test: &SuiteTest, lab: &Path, seed: u32, log: &Path) -> Result<(bool, Duration)> {
     shell::make_dir(log.parent().context("the folder of the logs")?)?;
     let output = fs::File::create(log).context(log.display())?;
-    // The name has the form of a lab id, so the next lab removes the cgroup if this process is killed.
+    // Name the cgroup like that of a lab (a simulated cluster). If this process is killed, the next lab then
+    // removes it as abandoned.
     let cgroup = cleanup::cgroup(&format!("lab-{}-test", std::process::id()))?;
     shell::make_dir(&cgroup)?;
     let mut command =

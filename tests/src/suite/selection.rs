@@ -55,12 +55,12 @@ impl TestSelection {
         tests.sort_by_cached_key(|test| Reverse(urgency(test, results, commits)));
         if let Some(minutes) = self.minutes {
             let mut seconds_left = f64::from(minutes) * 60.0;
-            let fitting = tests.iter().take_while(|test| {
+            let tests_within_time = tests.iter().take_while(|test| {
                 seconds_left -=
                     f64::from(expected_seconds(test, results)) * test.label.weight.machine_share(processors);
                 seconds_left >= 0.0
             });
-            tests.truncate(fitting.count().max(1));
+            tests.truncate(tests_within_time.count().max(1));
         }
         Ok(tests)
     }
@@ -124,8 +124,9 @@ pub(super) mod tests {
         SuiteTest { name: name.into(), label, command: String::new() }
     }
 
-    /// Applies `selection` to a fixed set of tests, and returns the selected names or the error. On two
-    /// processors, each test with a result costs one minute of the whole machine.
+    /// Applies `selection` to a fixed set of tests, and returns the selected names or the error. The
+    /// durations are chosen so that each test with a result uses one minute of the time budget on two
+    /// processors.
     fn selected_names(selection: &TestSelection, commits: &[&str]) -> String {
         let mut tests = vec![
             test("gate", TestTier::Gate, TestWeight::Light),
@@ -171,7 +172,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn tiers_areas_and_names_narrow_a_run() {
+    fn tests_are_filtered_by_tier_area_and_name() {
         let all = TestSelection::default;
         for (selection, expected) in [
             (TestSelection { tier: vec![TestTier::Gate, TestTier::Release], ..all() }, "gate new"),

@@ -10,9 +10,9 @@ use super::VerifiedCertificate;
 use crate::JournalLine;
 use crate::incident::{self, ANY_INCARNATION};
 
-/// A proof normally names an incarnation, which can end only once, so its time is irrelevant. A proof from a
-/// cold start applies to any incarnation. Two such proofs match only if their times differ by no more than
-/// this.
+/// The largest time difference between two matching proofs that name no incarnation (one boot of a host), as
+/// happens when the whole cluster starts. For all other proofs the time is ignored, because an incarnation
+/// can end only once.
 const MAX_PROOF_TIME_DIFFERENCE_MS: i128 = 60_000;
 
 /// The result of checking one reported proof. `reporter` has recorded that `prover` proved `victim` dead.

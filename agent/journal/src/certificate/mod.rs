@@ -89,7 +89,7 @@ impl VerifiedCertificate {
     }
 }
 
-/// The place at which a certificate is invalid.
+/// Where and why a certificate is invalid.
 #[derive(Debug, PartialEq, Eq)]
 pub struct CertificateError {
     /// The line number, starting at 1.
@@ -114,7 +114,7 @@ pub(crate) enum CertificateErrorKind {
     UnexpectedNumber { expected: u64, found: u64 },
     /// The record does not link to the preceding one.
     BrokenChain,
-    /// The record is from the journal of this other host.
+    /// The record was written by the given host, and not by the host in the header.
     WrongHost(String),
     /// The newest record does not have the hash that the header gives.
     WrongNewestRecord,

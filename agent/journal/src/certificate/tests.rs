@@ -14,7 +14,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::line::{DraftRecord, encode};
 
-fn b() -> NamedIncarnation {
+fn incarnation_of_b() -> NamedIncarnation {
     NamedIncarnation { host: "b".to_owned(), life: "0123456789abcdef".to_owned() }
 }
 
@@ -24,15 +24,20 @@ fn events() -> Vec<Event> {
     vec![
         Event::View(record::View {
             view: Vec::new(),
-            lost: vec![LostHost { incarnation: b(), silent_ms: 1020 }],
+            lost: vec![LostHost { incarnation: incarnation_of_b(), silent_ms: 1020 }],
         }),
-        Event::FenceDecided(record::FenceDecided { victim: b(), reason_text, reason: None }),
+        Event::FenceDecided(record::FenceDecided { victim: incarnation_of_b(), reason_text, reason: None }),
         Event::Alarm(record::Alarm {
             message: "\u{fc}ber \"alles\"".to_owned(),
             code: None,
             subject: AlarmSubject::default(),
         }),
-        Event::Dead(record::Dead { victim: b(), proof_kind: "power_off".to_owned(), evidence, basis: None }),
+        Event::Dead(record::Dead {
+            victim: incarnation_of_b(),
+            proof_kind: "power_off".to_owned(),
+            evidence,
+            basis: None,
+        }),
     ]
 }
 
@@ -127,9 +132,9 @@ proptest! {
     #[test]
     fn arbitrary_bytes_cause_no_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         prop_assert!(verify(&bytes, &[]).is_err());
-        let mut after = valid_certificate();
-        after.extend(bytes);
-        drop(verify(&after, &[]));
+        let mut extended = valid_certificate();
+        extended.extend(bytes);
+        drop(verify(&extended, &[]));
     }
 }
 
@@ -211,7 +216,7 @@ fn a_signed_statement_is_checked_against_its_text_and_the_keys() {
     let statement = HostOffStatement {
         cluster: "edge".to_owned(),
         host: "b".to_owned(),
-        incarnation: b().life,
+        incarnation: incarnation_of_b().life,
         evidence: "both cords are out".to_owned(),
         reason: "burnt".to_owned(),
         time: UNIX_EPOCH + Duration::from_secs(1_800_000_000),
@@ -314,7 +319,7 @@ fn a_reported_proof_is_checked_against_the_provers_certificate() {
                 operator_actions: Vec::new(),
             }
         };
-    let any_incarnation = || NamedIncarnation { life: "0".repeat(16), ..b() };
+    let any_incarnation = || NamedIncarnation { life: "0".repeat(16), ..incarnation_of_b() };
     let proof = |victim| certificate_with_death("a", victim, "power_off", "bmc-b read off", 1_000_000);
     let peer_report = |victim, ms| certificate_with_death("c", victim, "gossiped", "a holds the proof", ms);
     let reporter = "c".to_owned();
@@ -333,20 +338,23 @@ fn a_reported_proof_is_checked_against_the_provers_certificate() {
     };
     // For a specific incarnation the time is ignored, because a clock may have been wrong and an incarnation
     // ends only once.
-    for (life, ms, expected) in [
-        (b(), 1_000_020, &agree),
-        (b(), 9_000_000, &agree),
+    for (incarnation, ms, expected) in [
+        (incarnation_of_b(), 1_000_020, &agree),
+        (incarnation_of_b(), 9_000_000, &agree),
         (any_incarnation(), 1_000_020, &agree),
         (any_incarnation(), 9_000_000, &contradict),
     ] {
         assert_eq!(
-            cross_check::cross_check(&[proof(life.clone()), peer_report(life, ms)]),
+            cross_check::cross_check(&[proof(incarnation.clone()), peer_report(incarnation, ms)]),
             std::slice::from_ref(expected)
         );
     }
-    assert_eq!(cross_check::cross_check(&[proof(any_incarnation()), peer_report(b(), 0)]), [contradict]);
     assert_eq!(
-        cross_check::cross_check(&[peer_report(b(), 0)]),
+        cross_check::cross_check(&[proof(any_incarnation()), peer_report(incarnation_of_b(), 0)]),
+        [contradict]
+    );
+    assert_eq!(
+        cross_check::cross_check(&[peer_report(incarnation_of_b(), 0)]),
         [cross_check::CrossCheckResult::ProverCertificateMissing { reporter, prover, victim }]
     );
 }

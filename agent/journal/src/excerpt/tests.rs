@@ -94,9 +94,10 @@ fn excerpt_for(dir: &TempDir, name: Option<&str>) -> JournalExcerpt {
     extend_excerpt(dir.path(), newest, query).unwrap()
 }
 
-/// The search compares bytes, so this test also fails if a record changes its JSON.
+/// The search for incidents matches raw JSON text, so this test also fails if a record's serialisation
+/// changes.
 #[test]
-fn each_kind_of_incident_is_found_behind_later_records() {
+fn each_kind_of_incident_is_found_far_back_in_the_journal() {
     let evacuated =
         WorkloadChangeReason::Evacuated { reason: "its disk has failed".to_owned(), drained: false };
     let agent_restart = record::Started { incarnation: named_incarnation("a"), resumed: true };
@@ -168,7 +169,7 @@ fn each_kind_of_incident_is_found_behind_later_records() {
         ),
     ];
     for (index, (name, cause, journal)) in cases.into_iter().enumerate() {
-        // The oldest records are read in any case.
+        // The oldest records are always read, so pad the start to keep the incident out of them.
         let journal = JournalBuilder::for_host("a")
             .with_idle_records(GAP)
             .followed_by(journal.with_codes())

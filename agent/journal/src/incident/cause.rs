@@ -29,7 +29,7 @@ pub enum IncidentCause {
     Isolated,
     /// The host left the cluster.
     Left,
-    /// The host restarted by itself, and came back as a new incarnation.
+    /// The host restarted by itself, and came back as a new incarnation (a cluster membership with a new ID).
     #[serde(rename = "reborn")]
     NewIncarnation,
     /// An operator confirmed that the host was off.
@@ -98,7 +98,7 @@ impl IncidentCause {
         )
     }
 
-    /// Whether the given journals leave open what happened, or how.
+    /// Whether the given journals fail to show what happened, or how.
     pub(super) fn is_unexplained(self) -> bool {
         matches!(
             self,
@@ -141,7 +141,7 @@ fn explain_most_serious_fact(facts: &IncidentFacts<'_>) -> (IncidentCause, Strin
     if let Some(decision) = facts.fence_decision() {
         return explain_missing_fence(facts, &decision);
     }
-    explain_own_decision(facts)
+    explain_from_own_journal(facts)
         .or_else(|| explain_contact_loss(facts))
         .unwrap_or_else(|| explain_minor_incident(facts))
 }
@@ -276,7 +276,7 @@ fn explain_isolation(
         facts.wait_before_fence().map(|(decider, waited_ms)| wording::waited_for_return(decider, waited_ms)),
         facts.fence_failures().map(|(count, last)| wording::after_failures(count, last)),
         Some(wording::isolated(isolation)),
-        Some(wording::may_still_run()),
+        Some(wording::may_still_be_running()),
         describe_recovery(facts, lost_ms, isolation.timed.time_ms),
     ];
     (IncidentCause::Isolated, join_clauses(describe_fence_result(facts, FenceResult::Isolated), clauses))
@@ -301,10 +301,10 @@ fn outage_start_ms(facts: &IncidentFacts<'_>) -> Option<i64> {
     ordered_ms.or(facts.last_reached_ms())
 }
 
-/// Explains that the host left the cluster voluntarily, no later than the record `left`.
+/// Explains that the host left the cluster voluntarily. `departure_record` is the record that shows it.
 fn explain_departure(
     facts: &IncidentFacts<'_>,
-    left: &TimedRecord,
+    departure_record: &TimedRecord,
     failed_probes: &[String],
 ) -> (IncidentCause, String) {
     let maintenance_order =
@@ -321,15 +321,23 @@ fn explain_departure(
     } else {
         None
     };
-    let order = if is_maintenance { facts.exclusion_order(HostExclusion::InMaintenance, left) } else { None };
+    let order = if is_maintenance {
+        facts.exclusion_order(HostExclusion::InMaintenance, departure_record)
+    } else {
+        None
+    };
 
     // A workload that stops early may run elsewhere before the host has finished leaving.
-    let first_sign =
+    let first_record =
         departure.map(|departure| departure.timed).or(maintenance_order.map(|order| order.timed));
-    let recovery = describe_recovery(facts, left.time_ms, first_sign.unwrap_or(left).time_ms);
+    let recovery =
+        describe_recovery(facts, departure_record.time_ms, first_record.unwrap_or(departure_record).time_ms);
     let clauses =
-        [Some(wording::nobody_fenced_it(facts.host)), order.as_ref().map(exclusion_order), recovery];
-    (IncidentCause::Left, join_clauses(wording::left_cluster(facts.host, left, reason.as_deref()), clauses))
+        [Some(wording::fence_not_needed(facts.host)), order.as_ref().map(exclusion_order), recovery];
+    (
+        IncidentCause::Left,
+        join_clauses(wording::left_cluster(facts.host, departure_record, reason.as_deref()), clauses),
+    )
 }
 
 /// Explains a fence that was decided, but has produced no proof.
@@ -385,7 +393,7 @@ fn describe_fence_obstacle(facts: &IncidentFacts<'_>) -> String {
 
 /// Explains an incident that the host's own journal shows: it killed its workloads, left, evacuated them, or
 /// lost its quorum.
-fn explain_own_decision(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, String)> {
+fn explain_from_own_journal(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, String)> {
     let host = facts.host;
     let quorum_clause =
         |record: &TimedRecord| wording::quorum_clause(facts.votes(host, record), &facts.lost_hosts(record));
@@ -403,11 +411,11 @@ fn explain_own_decision(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, Str
     if let Some(departure) = facts.departure() {
         return Some(explain_departure(facts, departure.timed, &[]));
     }
-    if let Some((record, reason, is_drained)) = facts.first_drained_workload() {
+    if let Some((record, reason, is_drained)) = facts.first_evacuated_workload() {
         let order = if is_drained { facts.exclusion_order(HostExclusion::Drained, record) } else { None };
         let order = order.as_ref().map(exclusion_order);
         let clauses = [
-            Some(wording::nobody_fenced_it(host)),
+            Some(wording::fence_not_needed(host)),
             order,
             describe_recovery(facts, record.time_ms, record.time_ms),
         ];
@@ -417,7 +425,7 @@ fn explain_own_decision(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, Str
     Some((IncidentCause::NoQuorum, wording::no_quorum(host, start, end_ms, &quorum_clause(start))))
 }
 
-/// Explains a host that dropped out of another host's view, if the given journals contain no decision to
+/// Explains a host that became unreachable for another host, if the given journals contain no decision to
 /// fence it.
 fn explain_contact_loss(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, String)> {
     let host = facts.host;
@@ -436,8 +444,8 @@ fn explain_contact_loss(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, Str
     let view_after_return = later_views
         .find(|view| view.timed.writer() == observer && view.view.iter().any(|member| member.host == host));
     let last_record = facts.records.last().copied().unwrap_or(loss.record);
-    let until = view_after_return.map_or(last_record, |view| view.timed);
-    let votes = facts.settled_votes(observer, loss.record.time_ms, until.time_ms);
+    let end_record = view_after_return.map_or(last_record, |view| view.timed);
+    let votes = facts.stable_votes(observer, loss.record.time_ms, end_record.time_ms);
     if let Some(votes) = votes.filter(|votes| !votes.is_quorate()) {
         let self_fence = facts.self_fence(observer).map(|end| end.timed);
         let statement = wording::not_fenced_without_quorum(host, observer, &votes, self_fence);
@@ -494,7 +502,7 @@ fn explain_minor_incident(facts: &IncidentFacts<'_>) -> (IncidentCause, String) 
     }
 }
 
-/// Explains a drain or maintenance of which the given journals show nothing but the order.
+/// Explains a drain or maintenance for which the given journals contain only the order.
 fn explain_exclusion(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, String)> {
     let change = facts.records_of_kind::<AdminChange>().next()?.timed;
     let (order, reason) = match facts.exclusion_order(HostExclusion::Drained, change) {
@@ -522,8 +530,8 @@ fn describe_quarantine(facts: &IncidentFacts<'_>, death: &TimedRecord) -> Option
     if is_quarantined { Some(wording::quarantined(facts.unfence_order(death).as_ref())) } else { None }
 }
 
-/// Describes where the host's workloads went. The downtime is measured from `outage_start_ms`. Moves since
-/// `moves_start_ms` are included too, if that is earlier.
+/// Describes where the host's workloads went. The downtime is measured from `outage_start_ms`. Workloads are
+/// listed if they moved after the earlier of the two times.
 fn describe_recovery(facts: &IncidentFacts<'_>, outage_start_ms: i64, moves_start_ms: i64) -> Option<String> {
     let starts_at_last_contact = facts.last_reached_ms() == Some(outage_start_ms);
     wording::workload_recovery(

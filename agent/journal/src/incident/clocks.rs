@@ -16,7 +16,7 @@ use crate::JournalLine;
 
 /// Boot epochs that differ by less than this count as equal.
 const EPOCH_TOLERANCE_MS: i64 = 1_000;
-/// A smaller skew between two hosts is not corrected, because they may really record a shared event this far
+/// The smallest clock skew that is corrected. Two hosts may really record the same event up to this far
 /// apart.
 const MIN_SKEW_MS: i64 = 1_000;
 
@@ -65,9 +65,9 @@ impl JournalClock {
         Self { final_epochs, ..Self::default() }
     }
 
-    /// Whether `record` is from the same boot as its writer's previous record. Within one incarnation, the
-    /// wall clock may have been stepped. A new incarnation is from the same boot only if the epoch is
-    /// unchanged.
+    /// Whether `record` is from the same boot as its writer's previous record. Records of one incarnation
+    /// (one cluster membership of a host) always share a boot, even if the wall clock was stepped. A new
+    /// incarnation is from the same boot only if the boot epoch is unchanged.
     fn continues_boot(&self, record: &JournalLine) -> bool {
         let Some(boot) = self.boots.get(&record.host) else { return false };
         let epoch_shift_ms =
@@ -165,6 +165,6 @@ pub(super) fn clamp_span_ms(ms: u64) -> i64 {
 
 /// Parses a timestamp. An invalid one becomes 0, so that its record sorts first and is not lost.
 fn wall_ms(time: &str) -> i64 {
-    let since = humantime::parse_rfc3339(time).ok().and_then(checked_since_epoch);
-    since.and_then(|since| i64::try_from(since.as_millis()).ok()).unwrap_or(0)
+    let since_epoch = humantime::parse_rfc3339(time).ok().and_then(checked_since_epoch);
+    since_epoch.and_then(|since_epoch| i64::try_from(since_epoch.as_millis()).ok()).unwrap_or(0)
 }

@@ -27,12 +27,14 @@ use super::typed_record::{
 };
 use super::{ClusterNames, TimedRecord};
 
-/// A quorum state that lasts at least this long is more than a side effect of a view change.
-const MIN_SETTLED_MS: i64 = 100;
-/// A shorter loss of quorum is only a view change, and ends before the host would kill any workload.
+/// How long a quorum state must last to count as stable. Shorter states occur whenever the view (the set of
+/// reachable hosts) changes.
+const MIN_STABLE_QUORUM_MS: i64 = 100;
+/// The shortest loss of quorum that counts as an outage. A shorter loss ends before the host would kill any
+/// workload.
 pub(crate) const MIN_QUORUM_OUTAGE_MS: i64 = 2_000;
 
-/// A shorter delay between losing a host and deciding to fence it is not reported as a wait.
+/// The shortest delay between losing a host and deciding to fence it that is reported as a wait.
 const MIN_FENCE_WAIT_MS: i64 = 2_000;
 
 /// The facts of one incident.
@@ -104,7 +106,7 @@ impl<'a> IncidentFacts<'a> {
     }
 
     /// The first record of one kind in the journal of `writer`.
-    pub(super) fn first_by<R: Record>(&self, writer: &str) -> Option<TypedRecord<'a, R>> {
+    pub(super) fn first_written_by<R: Record>(&self, writer: &str) -> Option<TypedRecord<'a, R>> {
         self.records_of_kind().find(|record| record.timed.writer() == writer)
     }
 
@@ -156,8 +158,9 @@ impl<'a> IncidentFacts<'a> {
         self.records_of_kind().find(TypedRecord::is_by_operator).or(self.records_of_kind().next())
     }
 
-    /// If the deciding host waited for this one to return before fencing it, returns that host and the wait
-    /// in milliseconds. Only the time since the deciding host last gained its quorum counts.
+    /// If the deciding host waited for the affected host to return before fencing it, returns the deciding
+    /// host and the wait in milliseconds. Only the time since the deciding host last gained its quorum
+    /// counts.
     pub(super) fn wait_before_fence(&self) -> Option<(&'a str, i64)> {
         let decision = self
             .fence_decision()
@@ -192,8 +195,8 @@ impl<'a> IncidentFacts<'a> {
         self.deaths().find(|dead| !is_second_hand(dead)).or(self.deaths().next())
     }
 
-    /// Returns the records of this host's death. The incident can also contain the death of a host that had
-    /// lost this one.
+    /// Returns the records of the affected host's death, and skips the deaths of other hosts in the same
+    /// incident.
     fn deaths(&self) -> impl Iterator<Item = TypedRecord<'a, Dead>> {
         self.records_of_kind::<Dead>().filter(|dead| dead.victim.host == self.host)
     }
@@ -221,8 +224,8 @@ impl<'a> IncidentFacts<'a> {
         })
     }
 
-    /// Whether the writer of `record` was the coordinator, which is the first host in its view. Assumes so if
-    /// no view is on record.
+    /// Whether the writer of `record` was the coordinator, which is the first host in its view. Returns
+    /// `true` if no view was recorded.
     pub(super) fn is_by_coordinator(&self, record: &TimedRecord) -> bool {
         let earlier_records = self.all.iter().take_while(|earlier| !std::ptr::eq(*earlier, record));
         let views = earlier_records
@@ -234,13 +237,14 @@ impl<'a> IncidentFacts<'a> {
 
     /// Returns the last stable vote count of `writer` in the given period. This ignores the instant without a
     /// quorum that each view change causes.
-    pub(super) fn settled_votes(&self, writer: &str, from_ms: i64, until_ms: i64) -> Option<VoteState<'a>> {
+    pub(super) fn stable_votes(&self, writer: &str, from_ms: i64, until_ms: i64) -> Option<VoteState<'a>> {
         let all = self.all.iter().filter_map(TypedRecord::<Quorum>::from_record);
         let quorums: Vec<_> =
             all.filter(|quorum| quorum.timed.writer() == writer && quorum.timed.time_ms >= from_ms).collect();
         let end_times = quorums.iter().skip(1).map(|next| next.timed.time_ms).chain([i64::MAX]);
         let settled = quorums.iter().zip(end_times).filter(|(quorum, end_ms)| {
-            quorum.timed.time_ms <= until_ms && end_ms.saturating_sub(quorum.timed.time_ms) >= MIN_SETTLED_MS
+            quorum.timed.time_ms <= until_ms
+                && end_ms.saturating_sub(quorum.timed.time_ms) >= MIN_STABLE_QUORUM_MS
         });
         settled.last().map(|(quorum, _)| VoteState::Counted(quorum.record))
     }
@@ -271,22 +275,22 @@ impl<'a> IncidentFacts<'a> {
 
     /// Returns the record in which the host decided to reboot itself.
     pub(super) fn reboot(&self) -> Option<TypedRecord<'a, Reboots>> {
-        self.first_by(self.host)
+        self.first_written_by(self.host)
     }
 
     /// Returns the record in which `writer` killed its own workloads.
     pub(super) fn self_fence(&self, writer: &str) -> Option<TypedRecord<'a, SelfFenced>> {
-        self.first_by(writer)
+        self.first_written_by(writer)
     }
 
     /// Returns the host's own record of leaving the cluster.
     pub(super) fn departure(&self) -> Option<TypedRecord<'a, Left>> {
-        self.first_by(self.host)
+        self.first_written_by(self.host)
     }
 
     /// Returns the record of the first workload that the host evacuated, the reason, and whether an operator
     /// had drained the host.
-    pub(crate) fn first_drained_workload(&self) -> Option<(&'a TimedRecord, &'a str, bool)> {
+    pub(crate) fn first_evacuated_workload(&self) -> Option<(&'a TimedRecord, &'a str, bool)> {
         self.records_of_kind::<Workload>().filter(|workload| self.is_own_record(workload.timed)).find_map(
             |workload| match &workload.record.reason {
                 Some(WorkloadChangeReason::Evacuated { reason, drained }) => {
@@ -319,8 +323,8 @@ impl<'a> IncidentFacts<'a> {
         self.all.iter().skip_while(move |other| !std::ptr::eq(*other, record)).skip(1)
     }
 
-    /// If the host has started anew, returns the last record of its previous incarnation and the first of the
-    /// new one.
+    /// If the host has started a new incarnation (after a reboot or after leaving the cluster), returns the
+    /// last record of its previous incarnation and the first of the new one.
     pub(crate) fn incarnation_change(&self) -> Option<(&'a TimedRecord, &'a TimedRecord)> {
         let is_new =
             |started: &TypedRecord<'_, Started>| self.is_own_record(started.timed) && !started.resumed;
@@ -466,7 +470,7 @@ impl<'a> IncidentFacts<'a> {
         self.prior.locations.knows_location_of(workload)
     }
 
-    /// The workloads that the incident has taken from the host.
+    /// The workloads that moved off the host because of the incident.
     pub(super) fn displaced_workloads(&self) -> Vec<MovedWorkload<'a>> {
         self.moved_workloads(self.last_reached_ms().unwrap_or(self.began_ms()))
     }
@@ -498,7 +502,7 @@ impl<'a> IncidentFacts<'a> {
         self.records.iter().filter_map(|record| self.all.element_offset(record)).collect()
     }
 
-    /// Returns the hosts that this host had lost by the time of the record `until`.
+    /// Returns the peers with which the affected host had lost contact by the time of the record `until`.
     pub(crate) fn lost_hosts(&self, until: &TimedRecord) -> Vec<&'a str> {
         let views = self
             .records_of_kind::<View>()
@@ -528,8 +532,8 @@ impl<'a> PriorState<'a> {
                     ProbeVerdict::Failed | ProbeVerdict::Degraded => {
                         unhealthy_probes.insert(&probe.probe, timed);
                     }
-                    // An unknown verdict ends the problem too, because a later change from unknown to healthy
-                    // is not recorded.
+                    // Treat an unknown verdict as the end of the problem. The agent does not record a change
+                    // from unknown to healthy, so the problem would otherwise never end.
                     ProbeVerdict::Healthy | ProbeVerdict::Unknown => {
                         unhealthy_probes.remove(probe.probe.as_str());
                     }

@@ -25,13 +25,13 @@ const WARNING_LEAD_MS: i64 = 1_000;
 /// A host that drops out of a view after less silence than this did not fail. Either it announced its
 /// departure, or another host's report changed the view.
 pub(super) const MIN_SILENCE_MS: i64 = 500;
-/// If a host falls silent after being well for this long, that is a new incident. After a shorter time, its
-/// link is flapping, or a drill has announced the fault.
-const MIN_CALM_MS: i64 = 5_000;
+/// How long a host must have been healthy for a new silence to count as a new incident. A silence that comes
+/// sooner belongs to the previous incident, for example because a link is flapping.
+const MIN_HEALTHY_MS: i64 = 5_000;
 /// How far back to look for the peers that a host lost before it lost its quorum.
-const PRELUDE_MS: i64 = 5_000;
-const PRELUDE_RECORDS: usize = 64;
-/// The placeholder in an order that applies to any incarnation of a host, as in a cold start.
+const LOOKBACK_MS: i64 = 5_000;
+const LOOKBACK_RECORDS: usize = 64;
+/// The placeholder in an order that applies to any incarnation of a host, as when the whole cluster starts.
 pub(crate) const ANY_INCARNATION: &str = "0000000000000000";
 
 /// The records of one thing that happened to a host.
@@ -53,9 +53,9 @@ pub(super) struct Incident {
 }
 
 impl Incident {
-    /// Whether this host was lost only by hosts that were cut off themselves. In that case, the incident is
-    /// really theirs.
-    pub(super) fn is_seen_only_by_victims(&self, records: &[TimedRecord]) -> bool {
+    /// Whether all hosts that lost contact with this host were themselves cut off from the cluster. If so,
+    /// the fault was not on this host.
+    pub(super) fn is_seen_only_by_cut_off_hosts(&self, records: &[TimedRecord]) -> bool {
         let mut was_lost = false;
         for &index in &self.record_indices {
             let Some(record) = records.get(index) else { continue };
@@ -88,7 +88,7 @@ impl Incident {
 fn keeps_quorum_without(records: &[TimedRecord], host: &str, loss: &TimedRecord) -> bool {
     let end = records.partition_point(|record| record.time_ms <= loss.time_ms + MIN_SILENCE_MS);
     let recent =
-        records.iter().take(end).rev().take_while(|record| loss.time_ms - record.time_ms <= PRELUDE_MS);
+        records.iter().take(end).rev().take_while(|record| loss.time_ms - record.time_ms <= LOOKBACK_MS);
     let mut own_events = recent.filter(|record| record.writer() == host).filter_map(TimedRecord::event);
     let last_quorum = own_events.clone().find_map(Event::as_kind::<Quorum>);
     let last_view = own_events.find_map(Event::as_kind::<View>);
@@ -157,10 +157,11 @@ impl RecordRole {
 
 /// Returns every host that wrote a record or is named in one.
 pub fn mentioned_hosts(records: &[TimedRecord]) -> BTreeSet<String> {
-    let named = records.iter().filter_map(|record| record.event.as_ref()).flat_map(|event| event.hosts());
+    let named_hosts =
+        records.iter().filter_map(|record| record.event.as_ref()).flat_map(|event| event.hosts());
     let writers = records.iter().map(TimedRecord::writer);
     // Remove the many duplicates before allocating strings.
-    let hosts: BTreeSet<&str> = named.chain(writers).collect();
+    let hosts: BTreeSet<&str> = named_hosts.chain(writers).collect();
     hosts.into_iter().map(str::to_owned).collect()
 }
 
@@ -243,9 +244,9 @@ fn preceding_peer_losses(records: &[TimedRecord], start_index: usize, host: &str
         return Vec::new();
     };
     let preceding =
-        records.iter().enumerate().take(start_index).skip(start_index.saturating_sub(PRELUDE_RECORDS));
+        records.iter().enumerate().take(start_index).skip(start_index.saturating_sub(LOOKBACK_RECORDS));
     let losses = preceding.filter(|(_, record)| {
-        start.time_ms - record.time_ms <= PRELUDE_MS
+        start.time_ms - record.time_ms <= LOOKBACK_MS
             && record.writer() == host
             && matches!(&record.event, Some(Event::View(view)) if !view.lost.is_empty())
     });
@@ -259,7 +260,7 @@ pub(super) struct IncidentFinder {
     /// Which host each device fences.
     host_by_device: BTreeMap<String, String>,
     /// The hosts that have lost contact with this host, and have not regained it.
-    pub(super) lost_by_hosts: BTreeSet<String>,
+    pub(super) hosts_without_contact: BTreeSet<String>,
     /// The workloads that the host is evacuating, and that have not stopped yet.
     pub(super) stopping_workloads: BTreeSet<String>,
     /// Whether an operator has drained the host or put it into maintenance.
@@ -322,7 +323,7 @@ impl OpenIncident {
     }
 }
 
-// Queries with which the records determine their roles.
+// Queries for the implementations of `IncidentRecord::role`.
 impl IncidentFinder {
     /// Whether the record is in the host's own journal.
     pub(crate) fn is_own_record(&self, record: &TimedRecord) -> bool {
@@ -337,7 +338,7 @@ impl IncidentFinder {
     /// Returns the role of a record that describes its writer. It joins the incident if the writer is the
     /// host, or has lost contact with the host.
     pub(crate) fn joins_if_involved(&self, record: &TimedRecord) -> RecordRole {
-        if self.is_own_record(record) || self.lost_by_hosts.contains(record.writer()) {
+        if self.is_own_record(record) || self.hosts_without_contact.contains(record.writer()) {
             RecordRole::JoinsIncident
         } else {
             RecordRole::Unrelated
@@ -352,7 +353,7 @@ impl IncidentFinder {
 
     /// Returns the host's previous incarnation if `record` is from a new one, and no record explains how the
     /// previous one ended.
-    pub(crate) fn unended_incarnation(&self, record: &TimedRecord) -> Option<String> {
+    pub(crate) fn incarnation_with_unexplained_end(&self, record: &TimedRecord) -> Option<String> {
         let is_end_explained = self.has_left || self.open.is_some();
         if is_end_explained {
             return None;
@@ -367,7 +368,7 @@ impl IncidentFinder {
             host: host.to_owned(),
             site: names.site_by_host.get(host).cloned(),
             host_by_device: names.host_by_device.clone(),
-            lost_by_hosts: BTreeSet::new(),
+            hosts_without_contact: BTreeSet::new(),
             stopping_workloads: BTreeSet::new(),
             is_drained_or_in_maintenance: false,
             begins_quorum_outage: false,
@@ -488,7 +489,7 @@ impl IncidentFinder {
         let Some(OpenIncident { ended_ms: Some(ended_ms), is_host_dead: false, .. }) = self.open else {
             return;
         };
-        if since_ms - ended_ms > MIN_CALM_MS {
+        if since_ms - ended_ms > MIN_HEALTHY_MS {
             self.close();
         }
     }
@@ -500,9 +501,9 @@ impl IncidentFinder {
         }
     }
 
-    /// Returns whether the last record is part of an incident, and then forgets that record. This keeps the
-    /// finder's memory bounded for a journal of any length (SAFE-12).
-    pub(super) fn pop_was_in_incident(&mut self) -> bool {
+    /// Returns whether the record that was pushed last is part of an incident, and then forgets that record.
+    /// This keeps the finder's memory bounded for a journal of any length (SAFE-12).
+    pub(super) fn take_record_was_in_incident(&mut self) -> bool {
         self.finished.clear();
         self.open.as_mut().is_some_and(|open| open.incident.record_indices.drain(..).next().is_some())
     }

@@ -49,27 +49,27 @@ impl IncidentReport {
 fn describe_fault(records: &[TimedRecord], host: &str, incarnation: &str) -> Option<String> {
     let own_records: Vec<&TimedRecord> = records.iter().filter(|record| record.writer() == host).collect();
     let last_index = own_records.iter().rposition(|record| record.line.incarnation == incarnation)?;
-    let (before, after) = own_records.split_at(last_index + 1);
+    let (before_crash, after_boot) = own_records.split_at(last_index + 1);
 
     let mut active_alarms: Vec<TypedRecord<'_, Alarm>> = Vec::new();
-    for record in before.iter().filter(|record| record.line.incarnation == incarnation) {
+    for record in before_crash.iter().filter(|record| record.line.incarnation == incarnation) {
         active_alarms.retain(|alarm| !alarm.is_ended_by(record));
-        active_alarms.extend(part_alarm(record));
+        active_alarms.extend(as_host_part_alarm(record));
     }
     // Ignore alarms about file systems, whose IDs are paths.
-    active_alarms.retain(|alarm| !part_of(alarm).starts_with('/'));
+    active_alarms.retain(|alarm| !host_part_id(alarm).starts_with('/'));
 
-    let boot_ms = after.first().map_or(0, |record| record.time_ms);
-    let logged_alarms = after
+    let boot_ms = after_boot.first().map_or(0, |record| record.time_ms);
+    let logged_alarms = after_boot
         .iter()
         .take_while(|record| record.time_ms - boot_ms <= EVENT_LOG_WINDOW_MS)
-        .filter_map(|record| part_alarm(record))
-        .filter(|alarm| part_of(alarm).starts_with(LOG_ENTRY_ID_PREFIX))
+        .filter_map(|record| as_host_part_alarm(record))
+        .filter(|alarm| host_part_id(alarm).starts_with(LOG_ENTRY_ID_PREFIX))
         .filter(|alarm| active_alarms.iter().all(|known| known.message != alarm.message));
 
     // Among equally serious faults, the last one wins.
-    let earlier = active_alarms.iter().map(|alarm| (*alarm, false));
-    let (alarm, is_from_log) = earlier
+    let earlier_alarms = active_alarms.iter().map(|alarm| (*alarm, false));
+    let (alarm, is_from_log) = earlier_alarms
         .chain(logged_alarms.map(|alarm| (alarm, true)))
         .max_by_key(|(alarm, _)| alarm.code == Some(AlarmCode::HostFailing))?;
     // The first sentence of an alarm names the fault, and the rest is advice.
@@ -81,10 +81,10 @@ fn describe_fault(records: &[TimedRecord], host: &str, incarnation: &str) -> Opt
     })
 }
 
-fn part_alarm(record: &TimedRecord) -> Option<TypedRecord<'_, Alarm>> {
+fn as_host_part_alarm(record: &TimedRecord) -> Option<TypedRecord<'_, Alarm>> {
     TypedRecord::<Alarm>::from_record(record).filter(|alarm| alarm.subject.host_part.is_some())
 }
 
-fn part_of(alarm: &Alarm) -> &str {
+fn host_part_id(alarm: &Alarm) -> &str {
     alarm.subject.host_part.as_deref().unwrap_or_default()
 }

@@ -9,7 +9,7 @@ use palisade_core::record::{
 };
 use palisade_ladder::ProofKind;
 
-/// What the variable name in a sentence refers to, and so which subject the record gets.
+/// The kind of thing that a sentence names. This determines the record's subject.
 #[derive(Clone, Copy)]
 enum SubjectKind {
     Nothing,
@@ -241,15 +241,15 @@ pub(super) fn operator_name(ordered_by: &str) -> &str {
 
 /// Returns the agent's reason if the agent itself gave an order, or `None` if an operator gave it.
 ///
-/// This has to search our own text (an exception to STYLE 12), because stored records have no other field that
-/// distinguishes the agent from an operator.
+/// The text has to be parsed, because stored records have no other field that distinguishes the agent from an
+/// operator.
 pub(super) fn reason_of_agent_order(ordered_by: &str) -> Option<&str> {
     ordered_by.strip_prefix("the agent, because ")
 }
 
 /// Returns the detail of a workload's record, without the reason that is repeated at its end in parentheses.
 ///
-/// This has to search our own text (an exception to STYLE 12), because records store both parts in one string.
+/// The text has to be parsed, because records store both parts in one string.
 pub(super) fn detail_without_reason<'a>(detail: &'a str, reason: Option<&WorkloadChangeReason>) -> &'a str {
     let Some(reason) = reason else { return detail };
     detail.strip_suffix(&format!(" ({reason})")).unwrap_or(detail)

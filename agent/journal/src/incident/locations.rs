@@ -12,8 +12,8 @@ use palisade_core::record::{Desired, Event, Placed, Started, Workload, WorkloadC
 use super::TimedRecord;
 use super::typed_record::MovedWorkload;
 
-/// A host evacuates its workloads before it leaves. A workload that moved away within this time still counts
-/// as having been there.
+/// For how long after a move a workload still counts as having been on its previous host. A host evacuates
+/// its workloads shortly before it leaves the cluster.
 const EVACUATION_WINDOW_MS: i64 = 60_000;
 
 /// Where each workload was last seen or placed.
@@ -100,7 +100,7 @@ pub(super) fn placement<'a>(record: &'a TimedRecord, event: &'a Event) -> Option
     Some(MovedWorkload { workload: &workload.name, host, running_since_ms })
 }
 
-/// Returns the workload if `event` shows that it ran on the writer until it failed there, or until an
+/// Returns the workload if `event` shows that it ran on the recording host until it failed there, or until an
 /// operator stopped or moved it.
 pub(super) fn independently_stopped_workload(event: &Event) -> Option<&str> {
     let Workload { workload, reason, last_healthy_ago_ms, .. } = event.as_kind()?;

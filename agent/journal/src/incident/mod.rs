@@ -113,8 +113,8 @@ pub struct IncidentReport {
     /// The indices of the incident's records in the merged journals, oldest first.
     #[serde(skip)]
     pub record_indices: Vec<usize>,
-    /// The workloads that the incident took from the host, each with its new host. The value is `None` if no
-    /// record shows the workload running again.
+    /// The workloads that moved off the host because of the incident, each with its new host. The value is
+    /// `None` if no record shows the workload running again.
     #[serde(skip)]
     pub new_host_by_workload: BTreeMap<String, Option<String>>,
     /// Whether the journal of another host may say more: who gave the order, why, or what followed.
@@ -122,8 +122,8 @@ pub struct IncidentReport {
     pub needs_other_journal: bool,
 }
 
-/// Reports the last serious incident of `host`. If there is none, reports the last minor one, such as a
-/// restart, a refused order or an alarm. Otherwise the report says that nothing happened.
+/// Returns a report on the last serious incident of `host`. If there is none, reports the last minor one,
+/// such as a restart, a refused order or an alarm. Otherwise the report says that nothing happened.
 pub fn report_for_host(records: &[TimedRecord], host: &str, names: &ClusterNames) -> IncidentReport {
     let incidents = grouping::find_incidents(records, host, names);
     let last = incidents.iter().rev().find(|incident| incident.is_serious).or(incidents.last());
@@ -247,7 +247,7 @@ fn newest_matching_reports(
     hosts.extend(names.hosts.iter().cloned());
     let mut incidents: Vec<Incident> =
         hosts.iter().flat_map(|host| grouping::find_incidents(records, host, names)).collect();
-    incidents.retain(|incident| incident.is_serious && !incident.is_seen_only_by_victims(records));
+    incidents.retain(|incident| incident.is_serious && !incident.is_seen_only_by_cut_off_hosts(records));
     incidents.sort_by_key(|incident| incident.start_index);
 
     let mut newest: Vec<(usize, IncidentReport)> = incidents
@@ -271,8 +271,8 @@ fn build_report(records: &[TimedRecord], incident: &Incident, names: &ClusterNam
     let mut report = report_from_facts(&facts, incident, cause::explain(&facts));
 
     for moved in facts.displaced_workloads() {
-        // A lost quorum is known only from the host's own journal, which also names all of its workloads. A
-        // workload with no known location was therefore somewhere else.
+        // A loss of quorum appears only in the host's own journal, and that journal mentions every workload
+        // on the host. If a workload's location is unknown, it ran on another host and is skipped.
         if report.cause != IncidentCause::NoQuorum || facts.knows_location_of(moved.workload) {
             let new_host = if moved.running_since_ms.is_some() { Some(moved.host.to_owned()) } else { None };
             report.new_host_by_workload.insert(moved.workload.to_owned(), new_host);

@@ -12,22 +12,25 @@ use super::wording::not_done as wording;
 
 /// Returns one sentence for each action that was not taken. Repetitions are counted instead of listed.
 pub(super) fn describe(facts: &IncidentFacts<'_>) -> Vec<String> {
-    let mut counted: Vec<(String, usize)> = Vec::new();
+    let mut sentence_counts: Vec<(String, usize)> = Vec::new();
     for sentence in all_sentences(facts) {
         let sentence = sanitize_line(&sentence);
-        match counted.iter_mut().find(|(known, _)| *known == sentence) {
+        match sentence_counts.iter_mut().find(|(known, _)| *known == sentence) {
             Some((_, count)) => *count += 1,
-            None => counted.push((sentence, 1)),
+            None => sentence_counts.push((sentence, 1)),
         }
     }
-    counted.into_iter().map(|(sentence, count)| wording::with_repeat_count(&sentence, count)).collect()
+    sentence_counts
+        .into_iter()
+        .map(|(sentence, count)| wording::with_repeat_count(&sentence, count))
+        .collect()
 }
 
 fn all_sentences(facts: &IncidentFacts<'_>) -> Vec<String> {
     let mut sentences = Vec::new();
     for record in &facts.records {
         if TypedRecord::<FenceFailed>::from_record(record).is_some() {
-            sentences.push(wording::silence_is_no_proof(facts.host));
+            sentences.push(wording::workloads_not_started_without_proof(facts.host));
         } else if let Some(dropped) = TypedRecord::<ClaimDropped>::from_record(record) {
             sentences.push(wording::claim_dropped(&dropped));
         } else if let Some(withheld) = TypedRecord::<Withheld>::from_record(record) {
@@ -53,7 +56,7 @@ fn all_sentences(facts: &IncidentFacts<'_>) -> Vec<String> {
         sentences.push(wording::power_was_off());
     }
     if facts.isolation_proof().is_some() && death.is_none() {
-        sentences.push(wording::isolation_is_no_death_proof(facts.host));
+        sentences.push(wording::isolated_host_not_treated_as_off(facts.host));
     }
     if let Some(quorum) = missing_quorum(facts) {
         sentences.push(wording::no_quorum(facts.host, &quorum));
@@ -61,8 +64,8 @@ fn all_sentences(facts: &IncidentFacts<'_>) -> Vec<String> {
     sentences
 }
 
-/// If the host went unfenced because the host that lost it had no quorum, returns that host's last failed
-/// vote count.
+/// If the host was not fenced because the peer that lost contact with it had no quorum, returns the last
+/// record in which that peer had no quorum.
 fn missing_quorum<'a>(facts: &IncidentFacts<'a>) -> Option<TypedRecord<'a, Quorum>> {
     let loss = facts.contact_loss()?.record;
     let has_returned = facts
@@ -75,7 +78,8 @@ fn missing_quorum<'a>(facts: &IncidentFacts<'a>) -> Option<TypedRecord<'a, Quoru
     let quorum = facts
         .records_of_kind::<Quorum>()
         .rfind(|quorum| quorum.timed.writer() == loss.writer() && !quorum.quorate)?;
-    // Every view change removes the quorum for an instant, so only a lasting state counts.
-    let votes = facts.settled_votes(loss.writer(), loss.time_ms, quorum.timed.time_ms)?;
+    // A host loses its quorum for an instant whenever the set of reachable hosts changes, so only a lasting
+    // loss counts.
+    let votes = facts.stable_votes(loss.writer(), loss.time_ms, quorum.timed.time_ms)?;
     if votes.is_quorate() { None } else { Some(quorum) }
 }

@@ -57,9 +57,9 @@ struct ClusterTracker<'a> {
     workloads: BTreeMap<&'a str, WorkloadTracker<'a>>,
     /// The time of the first record of each host.
     journal_start_ms: BTreeMap<&'a str, i64>,
-    /// The time of the last contact with each incarnation that is currently lost.
+    /// The time of the last contact with each unreachable incarnation (one cluster membership of a host).
     last_contact_ms: BTreeMap<&'a str, i64>,
-    /// The hosts on which a drill is causing a fault.
+    /// The hosts on which a failover drill is injecting a fault.
     drill_targets: BTreeSet<&'a str>,
     /// The newest version of the operators' list of stopped workloads.
     desired_version: u64,
@@ -123,7 +123,8 @@ impl<'a> ClusterTracker<'a> {
                     .entry(&lost.incarnation.life)
                     .or_insert(record.time_ms.saturating_sub_unsigned(lost.silent_ms));
             }
-            // A host is always in its own view, so only another host's view shows that it is reachable again.
+            // A view lists the hosts that its writer can reach, and always includes the writer. Only the
+            // other entries show that a host is reachable again.
             for member in view.view.iter().filter(|member| member.host != record.writer()) {
                 self.last_contact_ms.remove(member.life.as_str());
             }
@@ -196,8 +197,7 @@ impl<'a> ClusterTracker<'a> {
         }
     }
 
-    /// A placement stands in for the start of the workload if the new host's journal does not cover that
-    /// time.
+    /// Treats a placement as the start of the workload, if the new host's journal does not cover that time.
     fn apply_placement(&mut self, time_ms: i64, placed: &'a Placed) {
         let has_journal =
             self.journal_start_ms.get(placed.host.host.as_str()).is_some_and(|start_ms| *start_ms <= time_ms);
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_lasts_from_the_last_contact_to_the_first_answer() {
+    fn outages_get_the_right_start_end_and_planned_flag() {
         let db = json!({ "name": "db", "id": 1 });
         let b = json!({ "host": "b", "life": "b" });
         let db_event = |state: &str, reason: Value| json!({ "kind": "workload", "workload": db, "state": state, "detail": "", "reason": reason });

@@ -21,15 +21,15 @@ use super::timeline::ImportanceContext;
 pub(super) trait IncidentRecord: Record {
     /// The usual importance of this kind of record, from 0 to 10. A small screen drops the least important
     /// records first.
-    const WEIGHT: u8 = 2;
+    const IMPORTANCE: u8 = 2;
 
     /// Returns the role of the record in the incidents of the finder's host. This may update the state of the
     /// finder, for later records.
     fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole;
 
     /// Returns the importance of this particular record.
-    fn weight(&self, _record: &TimedRecord, _context: &ImportanceContext<'_>) -> u8 {
-        Self::WEIGHT
+    fn importance(&self, _record: &TimedRecord, _context: &ImportanceContext<'_>) -> u8 {
+        Self::IMPORTANCE
     }
 
     /// Describes the record, which `writer` wrote, as a step in an incident of `host`.

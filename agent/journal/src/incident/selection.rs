@@ -25,7 +25,7 @@ pub struct HostRecordFilter {
     finder: IncidentFinder,
     clock: JournalClock,
     /// The time of the last decision to fence the host, or of the last proof of its death.
-    end_ms: Option<i64>,
+    last_fence_or_death_ms: Option<i64>,
 }
 
 impl HostRecordFilter {
@@ -34,7 +34,7 @@ impl HostRecordFilter {
         Self {
             finder: IncidentFinder::new(host, &ClusterNames::default()),
             clock: JournalClock::default(),
-            end_ms: None,
+            last_fence_or_death_ms: None,
         }
     }
 
@@ -51,25 +51,25 @@ impl HostRecordFilter {
             &record.event
             && victim.host == self.finder.host
         {
-            self.end_ms = Some(record.time_ms);
+            self.last_fence_or_death_ms = Some(record.time_ms);
         }
-        let is_relevant = self.finder.pop_was_in_incident()
+        let is_relevant = self.finder.take_record_was_in_incident()
             || self.finder.is_own_record(&record)
-            || self.end_ms.is_some_and(|end| record.time_ms - end <= AFTERMATH_MS)
-            || names_host(&record.line.event, &self.finder.host);
+            || self.last_fence_or_death_ms.is_some_and(|event_ms| record.time_ms - event_ms <= AFTERMATH_MS)
+            || mentions_host(&record.line.event, &self.finder.host);
         if is_relevant { Some(record.line) } else { None }
     }
 }
 
 /// Whether an event of any release has `host` in a field for hosts. Other fields are ignored, because a
 /// workload or a word in a sentence may be spelled the same.
-fn names_host(value: &Value, host: &str) -> bool {
+fn mentions_host(value: &Value, host: &str) -> bool {
     match value {
-        Value::Array(items) => items.iter().any(|item| names_host(item, host)),
+        Value::Array(items) => items.iter().any(|item| mentions_host(item, host)),
         Value::Object(fields) => fields.iter().any(|(name, field)| match (name.as_str(), field) {
             ("host", Value::String(name)) => name == host,
             ("drained", Value::Array(names)) => names.iter().any(|name| name == host),
-            _ => names_host(field, host),
+            _ => mentions_host(field, host),
         }),
         Value::String(_) | Value::Null | Value::Bool(_) | Value::Number(_) => false,
     }

@@ -54,7 +54,8 @@ pub fn report_for_site(records: &[TimedRecord], site: &str, names: &ClusterNames
     })
 }
 
-/// Returns the last serious incident of each host, except those that began long before the newest one.
+/// Returns the last serious incident of each host, except for incidents that began long before the newest of
+/// them.
 fn last_simultaneous_incidents(
     records: &[TimedRecord],
     hosts: &[&String],

@@ -13,7 +13,8 @@ use super::facts::IncidentFacts;
 use super::records::IncidentRecord as _;
 use super::{TimedRecord, wording};
 
-/// Quorum changes within this time are shown as one, because each view change collects all votes again.
+/// Quorum changes within this time are shown as one step. A host recounts its votes whenever the set of
+/// reachable hosts changes, which causes a burst of records.
 const QUORUM_BURST_MS: i64 = 100;
 /// The most workloads that a small screen shows: the first few to move, and the last to run again.
 const HIGHLIGHTED_WORKLOADS_MAX: usize = 4;
@@ -166,7 +167,7 @@ impl<'a> ImportanceContext<'a> {
             return MAX_IMPORTANCE;
         }
         match &record.event {
-            Some(event) => with_record!(event, typed => typed.weight(record, self)),
+            Some(event) => with_record!(event, typed => typed.importance(record, self)),
             None => 2,
         }
     }

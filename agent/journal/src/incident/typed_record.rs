@@ -111,7 +111,7 @@ pub(super) enum ExclusionOrder<'a> {
 }
 
 impl<'a> ExclusionOrder<'a> {
-    /// Finds the order because of which `exclusion` applied to `host` at the time of the record `effect`.
+    /// Finds the order that had put `host` under `exclusion` at the time of the record `effect`.
     pub(super) fn find(
         all_records: &'a [TimedRecord],
         host: &str,
@@ -136,8 +136,8 @@ impl<'a> ExclusionOrder<'a> {
             return Some(Self::Order(order));
         }
 
-        // Each `AdminChange` repeats the exclusions that are in force, so go back to the first one that lists
-        // it.
+        // Each `AdminChange` repeats the exclusions that are in force, so go back to the first change that
+        // lists this exclusion.
         let admin_changes = earlier_records().filter_map(TypedRecord::<AdminChange>::from_record);
         let first_report = admin_changes.take_while(|change| exclusion.applies_to(host, change)).last()?;
 

@@ -23,11 +23,13 @@ const SUITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn check(rack: &Rack) -> Result<()> {
     let mut array = LioArray::start(rack, "array", &LUNS)?;
-    for (number, lun) in LUNS.iter().enumerate() {
-        let page = rack
-            .run("iscsi-inq", &["-e", "1", "-c", "128", &array.url(number)])
+    for (lun_index, lun) in LUNS.iter().enumerate() {
+        let serial_page = rack
+            .run("iscsi-inq", &["-e", "1", "-c", "128", &array.url(lun_index)])
             .context("iscsi-inq (package libiscsi-bin)")?;
-        ensure(page.contains(lun.serial), || format!("LUN {number} has another serial number: {page}"))?;
+        ensure(serial_page.contains(lun.serial), || {
+            format!("LUN {lun_index} has another serial number: {serial_page}")
+        })?;
     }
     for (suite, test_count) in SUITES {
         // `--dataloss` allows the tests to write to the disk.

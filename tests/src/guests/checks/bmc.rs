@@ -38,7 +38,7 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
         .context("`sh tests/setup.sh` installs what is missing")?;
     let palisade = Binaries::find()?.palisade;
     hardware.files.add_program(&palisade, "/opt/palisade")?;
-    // `palisade init` looks for root's ssh keys.
+    // `palisade init` needs root's home directory to look for SSH keys.
     hardware.files.add_content("/etc/passwd", b"root:*:0:0::/root:/usr/bin/sh\n", 0o644)?;
     let mut guest = QemuGuest::start(rack, "guest", hardware)?;
     guest.run("modprobe ipmi_si && modprobe ipmi_devintf && test -c /dev/ipmi0")?;
@@ -79,32 +79,33 @@ fn check_make_login(
     remote_ipmitool: &dyn Fn(&[&str]) -> Result<String>,
 ) -> Result<()> {
     const DESCRIBE: &str = "palisade describe --make-login";
-    const PASSWORD: &str = "/etc/palisade/bmc-host.pass";
+    const PASSWORD_PATH: &str = "/etc/palisade/bmc-host.pass";
     // The second run finds the existing account, and changes its password.
     guest.run(DESCRIBE)?;
-    let first_password = guest.run(&format!("cat {PASSWORD}"))?;
-    let tables = guest.run(DESCRIBE)?;
-    let password = guest.run(&format!("cat {PASSWORD}"))?;
-    ensure(tables.contains("# The new BMC account was tested over the network and works"), || {
-        tables.clone()
+    let first_password = guest.run(&format!("cat {PASSWORD_PATH}"))?;
+    let device_config = guest.run(DESCRIBE)?;
+    let password = guest.run(&format!("cat {PASSWORD_PATH}"))?;
+    ensure(device_config.contains("# The new BMC account was tested over the network and works"), || {
+        device_config.clone()
     })?;
     ensure(first_password != password, || "the account keeps its password".into())?;
 
-    // A host that shares a network port with its BMC cannot reach it. `init` must succeed all the same, and
-    // must not change the password.
+    // A host that shares a network port with its BMC cannot reach it. `init` must still succeed, and must not
+    // change the password.
     let ip = controller.address().ip().to_owned();
     guest.run(&format!("ip route add unreachable {ip}"))?;
     let init_output = guest.try_run_within(INIT_TIMEOUT, "palisade init lab host")?;
     let note = "this host cannot reach its own BMC over the network";
     ensure(init_output.exit_code == Some(0) && init_output.text.contains(note), || init_output.text.clone())?;
     guest.run(&format!("ip route del unreachable {ip}"))?;
-    // A later step runs `init` again.
-    guest.run(&format!("find /etc/palisade -type f ! -path {PASSWORD} -exec rm {{}} +"))?;
+    // Remove the files that `init` created, because a later step runs it again.
+    guest.run(&format!("find /etc/palisade -type f ! -path {PASSWORD_PATH} -exec rm {{}} +"))?;
 
-    let [file, secret] = ["cluster.toml", "bmc.pass"].map(|name| rack.dir().join(name));
-    shell::write(&secret, &password, 0o600)?;
-    let tables = tables.replace(PASSWORD, &secret.display().to_string());
-    let cluster = format!("[cluster]\nname = \"lab\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n{tables}");
+    let [file, password_file] = ["cluster.toml", "bmc.pass"].map(|name| rack.dir().join(name));
+    shell::write(&password_file, &password, 0o600)?;
+    let device_config = device_config.replace(PASSWORD_PATH, &password_file.display().to_string());
+    let cluster =
+        format!("[cluster]\nname = \"lab\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n{device_config}");
     shell::write(&file, &cluster, 0o644)?;
     let fence_report = rack.run(palisade, &["check", "fences", &file.display().to_string()])?;
     ensure(
@@ -128,7 +129,7 @@ fn check_make_login(
     ensure(without_free_user.exit_code == Some(1) && without_free_user.text.starts_with(expected), || {
         without_free_user.text.clone()
     })?;
-    ensure(guest.run(&format!("cat {PASSWORD}"))? == password, || "the password is lost".into())
+    ensure(guest.run(&format!("cat {PASSWORD_PATH}"))? == password, || "the password is lost".into())
 }
 
 /// Runs `palisade init` against the BMC's Redfish service, which has a self-signed certificate. The command

@@ -34,12 +34,12 @@ enum Fault {
     StandbyDies,
     PrimaryHangs,
     StandbyHangs,
-    HostsPart,
+    HostsPartitioned,
     BothDieAndStandbyReturns,
     BothDieAndPrimaryReturns,
     AgentIsKilled,
     KeeperIsKilled,
-    Moves,
+    WorkloadMoves,
     PrimaryDiskFails,
 }
 
@@ -48,12 +48,12 @@ const FAULTS: [Fault; 11] = [
     Fault::StandbyDies,
     Fault::PrimaryHangs,
     Fault::StandbyHangs,
-    Fault::HostsPart,
+    Fault::HostsPartitioned,
     Fault::BothDieAndStandbyReturns,
     Fault::BothDieAndPrimaryReturns,
     Fault::AgentIsKilled,
     Fault::KeeperIsKilled,
-    Fault::Moves,
+    Fault::WorkloadMoves,
     Fault::PrimaryDiskFails,
 ];
 
@@ -75,14 +75,14 @@ pub(super) fn check_repeatedly(rack: &Rack) -> Result<()> {
     pair.check_all_records().map(drop)
 }
 
-/// Checks that a scrub finds a block that differs between the disks, and that rebuilding the standby repairs
-/// it.
+/// Checks that a scrub (an online comparison of the two replicas) finds a block that differs between the
+/// disks, and that rebuilding the standby repairs it.
 pub(super) fn check_scrub(rack: &Rack) -> Result<()> {
     let mut pair = HostPair::start(rack, PairWorkload::RecordScript)?;
     pair.repair()?;
     pair.guest(0)?.run(SCRUB_COMMAND)?;
-    // Throttle the standby and pause the writer. The next scrub must succeed although it waits for the
-    // standby for seconds without any writes.
+    // Throttle the standby and pause the writer. The next scrub then has to wait several seconds for the
+    // standby while nothing is written, and must still succeed.
     pair.limit_disk(1, 1 << 20, 0)?;
     pair.guest(0)?.run(&format!(
         "kill -STOP $(cat /run/records.pid) && {SCRUB_COMMAND} && kill -CONT $(cat /run/records.pid)"
@@ -99,14 +99,14 @@ pub(super) fn check_scrub(rack: &Rack) -> Result<()> {
 /// Injects one fault, checks the recovery, and returns a summary for the log.
 fn run_round(pair: &mut HostPair<'_>, fault: Fault) -> Result<String> {
     let primary = pair.repair()?;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     inject(pair, fault, primary, 1 - primary)?;
     pair.await_new_writes()?;
-    let took = begun.elapsed().as_secs_f64();
+    let recovery_s = started_at.elapsed().as_secs_f64();
     let records = pair.check_all_records()?;
     let status = pair.run_on_primary("palisade status | grep 'last failure' || true")?;
     ensure(!status.contains("State change failed"), || format!("the first start has failed: {status}"))?;
-    Ok(format!("{records} records, writes went on after {took:.1} s"))
+    Ok(format!("{records} records, writes went on after {recovery_s:.1} s"))
 }
 
 fn inject(pair: &mut HostPair<'_>, fault: Fault, primary: usize, standby: usize) -> Result<()> {
@@ -115,13 +115,13 @@ fn inject(pair: &mut HostPair<'_>, fault: Fault, primary: usize, standby: usize)
         Fault::StandbyDies => pair.switch_off(standby),
         Fault::PrimaryHangs => hang(pair, primary),
         Fault::StandbyHangs => hang(pair, standby),
-        Fault::HostsPart => pair.guest(primary)?.run("ip link set eth0 down").map(drop),
+        Fault::HostsPartitioned => pair.guest(primary)?.run("ip link set eth0 down").map(drop),
         Fault::BothDieAndStandbyReturns => power_cycle_both_in_order(pair, standby, primary),
         Fault::BothDieAndPrimaryReturns => power_cycle_both_in_order(pair, primary, standby),
         Fault::AgentIsKilled => pair.restart_agent(primary),
         Fault::KeeperIsKilled => pair.guest(primary)?.run(&format!("kill -KILL {KEEPER_PID}")).map(drop),
-        Fault::PrimaryDiskFails => disks::fail_under_primary(pair, primary),
-        Fault::Moves => {
+        Fault::PrimaryDiskFails => disks::fail_primary_disk(pair, primary),
+        Fault::WorkloadMoves => {
             let name = HOSTS.get(standby).context("a name")?;
             pair.guest(primary)?
                 .run(&format!("palisade workload move shop --to {name} --reason test"))
@@ -142,12 +142,12 @@ fn power_cycle_both_in_order(pair: &mut HostPair<'_>, first: usize, second: usiz
     pair.guest(first)?.freeze()?;
     pair.switch_off(second)?;
     pair.switch_off(first)?;
-    pair.bring_back(first)?;
-    // Wait for the first host to become a member. Before that it cannot start anything, and its cold start
-    // may still fence the other host.
+    pair.bring_online(first)?;
+    // Wait for the first host to become a member. Until then it cannot start any workload, and it may still
+    // fence the other host while it forms the cluster.
     pair.wait_for(first, "palisade status | grep -q '^quorate, member'")?;
     let name = HOSTS.get(second).context("a name")?;
     pair.wait_for(first, &format!("palisade status | grep -q 'shop waits for {name},'"))?;
     ensure(pair.primaries().is_empty(), || "a host has become the primary alone".to_owned())?;
-    pair.bring_back(second)
+    pair.bring_online(second)
 }

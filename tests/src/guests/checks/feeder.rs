@@ -20,12 +20,12 @@ use crate::lab::{Binaries, earlier_release_binary};
 const MACHINE_UUID: &str = "a1b2c3d4-0000-4000-8000-000000000001";
 const CONFIG_PATH: &str = "/etc/palisade/cluster.toml";
 const STATE_DIR: &str = "/var/lib/palisade";
-/// A host tolerates an agent failure for 7.5 s. This value leaves 0.1 s for measurement error.
+/// The earliest acceptable reset. A host must survive for 7.5 s after its agent fails. This value leaves 0.1
+/// s for measurement error.
 const MIN_TIME_TO_RESET: Duration = Duration::from_millis(7400);
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Each of these faults stops the agent from extending the deadline. If the feeder then exits too, the device
-/// is closed.
+/// Each of these faults stops the agent from extending the deadline.
 const FIRST_FAULTS: [&str; 3] = ["kill -KILL $agent", "kill -STOP $agent", HANG_KERNEL];
 const HANG_KERNEL: &str = "echo 0 >/proc/sys/kernel/panic; echo c >/proc/sysrq-trigger";
 const LATER_FAULTS: [&str; 5] = [
@@ -65,7 +65,7 @@ const ITCO: WatchdogChip = WatchdogChip {
 };
 
 pub(super) fn check_once(rack: &Rack) -> Result<()> {
-    let mut guest = start_tested_host(rack, &I6300ESB, None)?;
+    let mut guest = start_host_with_verified_watchdog(rack, &I6300ESB, None)?;
     arm(&mut guest, I6300ESB.bound)?;
     run_rounds(&mut guest, &I6300ESB, 1)
 }
@@ -78,21 +78,25 @@ pub(super) fn check_repeatedly_with_itco(rack: &Rack) -> Result<()> {
     run_rounds(&mut start_upgraded_host(rack, &ITCO)?, &ITCO, 30)
 }
 
-/// Starts a host, and lets its watchdog pass `palisade check watchdog`. If `previous` is given, the programs
+/// Starts a host, and lets its watchdog pass `palisade check watchdog`. If `previous_release_dir` is given, the programs
 /// in that folder then replace the current ones until the next boot.
-fn start_tested_host(rack: &Rack, chip: &WatchdogChip, previous: Option<&Path>) -> Result<QemuGuest> {
-    let mut guest = start(rack, chip, previous)?;
+fn start_host_with_verified_watchdog(
+    rack: &Rack,
+    chip: &WatchdogChip,
+    previous_release_dir: Option<&Path>,
+) -> Result<QemuGuest> {
+    let mut guest = start(rack, chip, previous_release_dir)?;
     guest.send_without_waiting("palisade check watchdog --yes")?;
     let measured = await_reset(&mut guest, chip)?;
     let report = guest.run("palisade check watchdog")?;
     println!("     {}", report.lines().next().unwrap_or_default());
-    let after =
+    let reported =
         report.split("it reset this host ").nth(1).and_then(|rest| rest.split(' ').next()?.parse().ok());
-    let after = Duration::from_secs_f64(after.context("how long the reset took")?);
-    ensure(after < measured, || {
+    let reported = Duration::from_secs_f64(reported.context("how long the reset took")?);
+    ensure(reported < measured, || {
         format!("the watchdog bit after {measured:?}, and the command says: {report}")
     })?;
-    if previous.is_some() {
+    if previous_release_dir.is_some() {
         guest.run(&format!(
             "mkdir /new && mv /opt/* /new && cp {STATE_DIR}/palisade {STATE_DIR}/palisade-agent /opt"
         ))?;
@@ -102,7 +106,8 @@ fn start_tested_host(rack: &Rack, chip: &WatchdogChip, previous: Option<&Path>) 
 
 /// Starts a host with the previous release, and upgrades it as the package does while the watchdog is armed.
 fn start_upgraded_host(rack: &Rack, chip: &WatchdogChip) -> Result<QemuGuest> {
-    let mut guest = start_tested_host(rack, chip, earlier_release_binary("previous")?.parent())?;
+    let mut guest =
+        start_host_with_verified_watchdog(rack, chip, earlier_release_binary("previous")?.parent())?;
     // An emulated processor may need more than 7.5 s to start an agent, so allow more time. The device's own
     // timeout stays short.
     guest.run(&format!("echo 'timeout = \"60s\"' >>{CONFIG_PATH}"))?;
@@ -138,13 +143,15 @@ fn run_rounds(guest: &mut QemuGuest, chip: &WatchdogChip, count: usize) -> Resul
                 (random.below(4000), LATER_FAULTS.get(random.below(5) as usize).context("a fault")?);
             faults += &format!("; usleep {ms}000; {fault}");
         }
-        // The guest answers just before the first fault.
+        // The command returns just before the first fault, so the time to the reset is measured from there.
         let phase = random.below(1000);
         guest.run(&format!("usleep {phase}000; ({}) >/dev/null 2>&1 &", with_pid_variables(&faults)))?;
-        let after = await_reset(guest, chip)?;
-        println!("     reset after {:.1} s: {faults}", after.as_secs_f64());
-        let is_late_enough = later_count > 0 || faults == HANG_KERNEL || after >= MIN_TIME_TO_RESET;
-        ensure(is_late_enough && after < chip.bound, || format!("reset after {after:?}: {faults}"))?;
+        let time_to_reset = await_reset(guest, chip)?;
+        println!("     reset after {:.1} s: {faults}", time_to_reset.as_secs_f64());
+        let is_late_enough = later_count > 0 || faults == HANG_KERNEL || time_to_reset >= MIN_TIME_TO_RESET;
+        ensure(is_late_enough && time_to_reset < chip.bound, || {
+            format!("reset after {time_to_reset:?}: {faults}")
+        })?;
         arm(guest, chip.bound)?;
     }
     guest.run(&with_pid_variables("kill -STOP $feeder; kill $agent"))?;
@@ -159,11 +166,11 @@ fn with_pid_variables(command: &str) -> String {
 
 /// Waits until the watchdog expires and the host has rebooted. Returns the time until the expiry.
 fn await_reset(guest: &mut QemuGuest, chip: &WatchdogChip) -> Result<Duration> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     guest.qmp().await_event("WATCHDOG", chip.bound * 2)?.context("the event WATCHDOG")?;
-    let after = begun.elapsed();
+    let time_to_reset = started_at.elapsed();
     guest.await_boot()?;
-    prepare(guest, chip).map(|()| after)
+    prepare(guest, chip).map(|()| time_to_reset)
 }
 
 fn arm(guest: &mut QemuGuest, bound: Duration) -> Result<()> {
@@ -189,10 +196,11 @@ fn prepare(guest: &mut QemuGuest, chip: &WatchdogChip) -> Result<()> {
 }
 
 /// Starts the only host of a cluster. Such a host has quorum whenever its agent runs.
-fn start(rack: &Rack, chip: &WatchdogChip, previous: Option<&Path>) -> Result<QemuGuest> {
+fn start(rack: &Rack, chip: &WatchdogChip, previous_release_dir: Option<&Path>) -> Result<QemuGuest> {
     let (mut hardware, programs, disk) =
         (GuestHardware::default(), Binaries::find()?, rack.dir().join("disk"));
-    let (image, content) = (disk.display().to_string(), previous.map(|folder| folder.display().to_string()));
+    let (image, content) =
+        (disk.display().to_string(), previous_release_dir.map(|folder| folder.display().to_string()));
     let content = content.iter().flat_map(|folder| ["-d", folder.as_str()]);
     shell::run("mkfs.ext4", &content.chain(["-q", &image, "1G"]).collect::<Vec<_>>())?;
     // The guest's files are held in memory, and may include the programs of two releases.
@@ -202,8 +210,8 @@ fn start(rack: &Rack, chip: &WatchdogChip, previous: Option<&Path>) -> Result<Qe
         .files
         .add_program(&programs.palisade, "/opt/palisade")?
         .add_program(&programs.agent(), "/opt/palisade-agent")?;
-    // The previous release is linked dynamically, also when the programs under test are static.
-    if let Some(folder) = previous {
+    // The previous release is linked dynamically, even if the programs under test are static.
+    if let Some(folder) = previous_release_dir {
         hardware.files.add_libraries_of(&folder.join("palisade"))?;
     }
     let cluster = format!(

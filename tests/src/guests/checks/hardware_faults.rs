@@ -1,5 +1,8 @@
 //! Checks that the agent detects hardware faults and their repair, although its configuration lists none of
 //! the parts. The server runs Debian's kernel, and has an emulated BMC and an NVMe drive.
+//!
+//! The guest script `tests/guests/ailing` creates, breaks and repairs the software parts, such as a RAID
+//! array and a bond.
 
 use std::fs::File;
 use std::path::Path;
@@ -14,8 +17,8 @@ use crate::lab::error::{Context, LabError, Result};
 use crate::lab::{Binaries, wait};
 
 const MACHINE_UUID: &str = "a1b2c3d4-0000-4000-8000-000000000001";
-/// Long enough for twenty rounds of health readings on an emulated processor. SMART data is read only that
-/// often.
+/// Long enough for twenty rounds of health readings on an emulated processor. SMART data is read only once in
+/// twenty rounds.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 const CLUSTER_CONFIG: &str = r#"
@@ -66,9 +69,9 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
         bmc.set_sensor_states(sensor, bits)?;
     }
     bmc.set_temperature(215)?;
-    let worn =
+    let wear_warning =
         json!({ "path": "/machine/peripheral/nvme", "property": "smart_critical_warning", "value": 4 });
-    guest.qmp().execute("qom-set", &worn)?;
+    guest.qmp().execute("qom-set", &wear_warning)?;
     guest.run("ailing break")?;
     let faults = [
         ("PS2", "fault"),
@@ -130,7 +133,7 @@ fn hardware(rack: &Rack, bmc: &GuestBmc) -> Result<GuestHardware> {
         "-device",
         "nvme,id=nvme,serial=NVME1,drive=drive",
     ]);
-    // The tools are unpacked with the kernel.
+    // Building the kernel image also unpacks `mdadm` and `smartctl`.
     Rack::ensure_image(hardware.kernel)?;
     let unpacked = crate::persistent_dir().join("guests/drive-tools");
     let tools = [
@@ -177,19 +180,26 @@ fn confirmed_state<'a>(parts: &'a [Value], name: &str) -> &'a str {
         .unwrap_or_default()
 }
 
-fn await_health(guest: &mut QemuGuest, what: &str, holds: impl Fn(&[Value]) -> bool) -> Result<()> {
+fn await_health(
+    guest: &mut QemuGuest,
+    description: &str,
+    condition: impl Fn(&[Value]) -> bool,
+) -> Result<()> {
     let is_reached = wait::poll_quickly(wait::deadline(TIMEOUT), || {
         let health = guest
             .run("usleep 500000; palisade health --json")
             .ok()
             .and_then(|text| serde_json::from_str::<Value>(&text).ok());
-        health.as_ref().and_then(|health| health.get("parts")?.as_array()).is_some_and(|parts| holds(parts))
+        health
+            .as_ref()
+            .and_then(|health| health.get("parts")?.as_array())
+            .is_some_and(|parts| condition(parts))
     });
     if is_reached {
         return Ok(());
     }
     Err(LabError::new(format!(
-        "waited in vain for {what}:\n{}",
+        "waited in vain for {description}:\n{}",
         guest.try_run("palisade health --all; tail /tmp/agent.log")?.text
     )))
 }

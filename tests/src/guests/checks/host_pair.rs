@@ -33,12 +33,13 @@ const PROGRESS_WRITES: usize = 5;
 pub(super) enum PairWorkload {
     /// A script, on a DRBD resource that is set up by hand.
     RecordScript,
-    /// A guest of libvirt. The pair begins without a resource and without a workload.
+    /// A libvirt guest. The cluster starts without a DRBD resource or a workload.
     SingleGuest,
     /// Like `SingleGuest`, but tuned so that several guests fit on the emulated processor: they write slowly,
     /// and AppArmor is disabled.
     ManyGuests,
-    /// A guest of libvirt on shared storage, which this script of `tests/guests/shared` attaches. The pair begins without a workload.
+    /// A libvirt guest on shared storage. The value names the script in `tests/guests/shared` that attaches
+    /// the storage. The cluster starts without a workload.
     SharedGuest(&'static str),
 }
 
@@ -64,7 +65,7 @@ pub(super) struct HostPair<'a> {
 impl<'a> HostPair<'a> {
     pub(super) fn start(rack: &'a Rack, workload: PairWorkload) -> Result<Self> {
         let keys = LabKeys::generate()?;
-        // The tools of DRBD come with the image.
+        // Building the kernel image also provides the DRBD tools.
         Rack::ensure_image(GuestKernel::Stable)?;
         let bmcs = HOSTS.iter().enumerate();
         let bmcs = bmcs.map(|(id, name)| GuestBmc::start(rack, &format!("bmc-{name}"), &guid(id)));
@@ -88,7 +89,7 @@ impl<'a> HostPair<'a> {
             return pair.create_resource().map(|()| pair);
         }
         hypervisor::prepare(rack, &HOSTS, workload)?;
-        pair.bring_both_back().map(|()| pair)
+        pair.boot_both().map(|()| pair)
     }
 
     pub(super) fn start_agent(&mut self, id: usize) -> Result<()> {
@@ -151,7 +152,7 @@ impl<'a> HostPair<'a> {
     }
 
     /// Reconnects a host to the network, or boots it and starts its agent if it is off.
-    pub(super) fn bring_back(&mut self, id: usize) -> Result<()> {
+    pub(super) fn bring_online(&mut self, id: usize) -> Result<()> {
         if let Ok(guest) = self.guest(id) {
             if !guest.await_exit(Duration::ZERO) {
                 return guest.run("ip link set eth0 up").map(drop);
@@ -163,7 +164,7 @@ impl<'a> HostPair<'a> {
     }
 
     /// Boots both hosts in parallel. Both must be off.
-    pub(super) fn bring_both_back(&mut self) -> Result<()> {
+    pub(super) fn boot_both(&mut self) -> Result<()> {
         (0..HOSTS.len()).try_for_each(|id| self.switch_on(id))?;
         if self.workload != PairWorkload::RecordScript {
             (0..HOSTS.len()).try_for_each(|id| hypervisor::await_systemd(self.guest(id)?))?;
@@ -197,7 +198,7 @@ impl<'a> HostPair<'a> {
         for id in 0..HOSTS.len() {
             let console = self.guest(id).map(|guest| guest.console_output()).unwrap_or_default();
             let records = console.lines().filter_map(|line| line.trim_end().strip_prefix("acknowledged "));
-            // The last line may be cut off.
+            // A complete record has 15 characters. The last line may be cut off.
             for record in records.filter(|record| record.len() == 15) {
                 if self.acknowledged.insert(record.to_owned(), id).is_some_and(|before| before != id) {
                     self.acknowledged_twice = Some(record.to_owned());
@@ -210,7 +211,7 @@ impl<'a> HostPair<'a> {
         self.acknowledged.keys().cloned().collect()
     }
 
-    /// Fails if a guest has run on both hosts with the same memory.
+    /// Fails if a guest has run on both hosts at once, as shown by a record that both have acknowledged.
     pub(super) fn check_no_split_brain(&mut self) -> Result<()> {
         match self.acknowledged_twice.take() {
             Some(record) => {

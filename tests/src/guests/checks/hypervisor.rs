@@ -41,7 +41,8 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(400);
 pub(super) const TIMING_CONFIG: &str =
     "[timing]\nsuspect = \"9s\"\nrestart_hold = \"20s\"\ngrace = \"20s\"\njoin_timeout = \"30s\"\n";
 
-/// On an emulated processor, the start of a guest can take more than the default of 30 s.
+/// Raises the start timeout of all workloads. On an emulated processor, the start of a guest can take more
+/// than the default of 30 s.
 pub(super) const ALLOW_SLOW_STARTS_COMMAND: &str = "sed -i '/^..workload..$/a start_timeout = \"5min\"' /os/etc/palisade/cluster.toml && palisade push --yes";
 pub(super) const GUEST_RUNS_COMMAND: &str = "virsh -q domstate shop | grep -q running";
 pub(super) const GUEST_PID_COMMAND: &str = "cat /os/run/libvirt/qemu/shop.pid";

@@ -35,11 +35,13 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
     ensure(registrations.matches("iqn.2026-11.lab:first").count() >= 2, || {
         format!("two paths are not two registrations: {registrations}")
     })?;
-    let refused = write_once(&mut second)?;
-    ensure(refused.exit_code != Some(0), || "who is not registered could write".into())?;
+    let unregistered_write = write_once(&mut second)?;
+    ensure(unregistered_write.exit_code != Some(0), || "who is not registered could write".into())?;
     reserve_out(&mut second, "sda", "--register --param-sark=0xb2")?;
-    let allowed = write_once(&mut second)?;
-    ensure(allowed.exit_code == Some(0), || format!("who is registered could not write: {}", allowed.text))?;
+    let registered_write = write_once(&mut second)?;
+    ensure(registered_write.exit_code == Some(0), || {
+        format!("who is registered could not write: {}", registered_write.text)
+    })?;
 
     first.run(&format!(
         "(while {WRITE_COMMAND}; do echo >>/tmp/written; done; echo $? >/tmp/ended) >/tmp/words 2>&1 &"
@@ -56,9 +58,10 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
         .run("cmp -n 4096 /bin/busybox /dev/sda")
         .context("the frozen host wrote over its successor's data")?;
     for path in ["sda", "sdb"] {
-        let late = try_reserve_out(&mut first, path, "--register --param-rk=0xa1 --param-sark=0xa3")?;
-        ensure(late.exit_code == Some(RESERVATION_CONFLICT), || {
-            format!("a lost key still counts on {path}: {late:?}")
+        let late_registration =
+            try_reserve_out(&mut first, path, "--register --param-rk=0xa1 --param-sark=0xa3")?;
+        ensure(late_registration.exit_code == Some(RESERVATION_CONFLICT), || {
+            format!("a lost key still counts on {path}: {late_registration:?}")
         })?;
     }
     Ok(())

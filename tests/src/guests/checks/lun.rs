@@ -9,7 +9,7 @@ use crate::lab::error::Result;
 
 const LUNS: [Lun; 2] =
     [Lun { serial: "f0000000000000000000000000000006" }, Lun { serial: "f1000000000000000000000000000007" }];
-/// The tests log in about sixty times to an emulated machine.
+/// Long, because the tests make about sixty SSH logins to an emulated machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) fn check(rack: &Rack) -> Result<()> {

@@ -28,8 +28,8 @@ use crate::suite::label::TestWeight::{self, Alone, Heavy};
 
 struct Check {
     name: &'static str,
-    /// A check with a whole cluster has the weight `Alone`. If another test ran at the same time, the
-    /// emulated machines would miss their heartbeats.
+    /// When the check runs, which product areas it covers, and how much CPU it needs. Use `Alone` if the
+    /// emulated machines would miss their heartbeats while another test runs.
     label: (TestTier, &'static [ProductArea], TestWeight),
     description: &'static str,
     run: fn(&Rack) -> Result<()>,
@@ -76,7 +76,7 @@ const CHECKS: &[Check] = &[
         name: "watchdog",
         label: (System, &[Fencing], Heavy),
         description: "the agent opens, feeds, hands over and stops the kernel's watchdogs, and refuses those that it could not stop",
-        run: watchdog::check_control,
+        run: watchdog::check_driver_control,
     },
     Check {
         name: "feeder",
@@ -184,7 +184,7 @@ const CHECKS: &[Check] = &[
         name: "drbd-guest-disks",
         label: (Release, &[Drbd, Guests], Heavy),
         description: "a copied guest's disk grows, it gets another one, and it is handed back with every acknowledged write",
-        run: drbd::guest::check_with_other_disks,
+        run: drbd::guest::check_disk_changes,
     },
     Check {
         name: "drbd-second-day",
@@ -266,7 +266,7 @@ pub fn labels() -> impl Iterator<Item = (&'static str, TestLabel)> {
     })
 }
 
-/// Runs these checks one after the other, each in a rack of its own.
+/// Runs these checks one after the other, each in its own isolated [`Rack`].
 ///
 /// # Errors
 /// A name is unknown, or a check fails.

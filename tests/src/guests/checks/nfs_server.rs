@@ -17,8 +17,9 @@ pub(super) const PACKAGES: [&str; 8] =
 const DATA_DISK_BYTES: u64 = 64 << 20;
 /// The resource agents are shell scripts, which are slow on an emulated processor.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// The address is the last part that starts, and the volume group the last one that stops.
+/// Succeeds once the workload is fully started, because its IP address is added last.
 const IS_SERVING_COMMAND: &str = "ip address | grep -q 10.77.1.50/24";
+/// Succeeds once the workload is fully stopped, because its volume group is deactivated last.
 const IS_STOPPED_COMMAND: &str = "! ls /dev/mapper/files-data 2>/dev/null && ! ip address | grep 10.77.1.50";
 const MOUNT_COMMAND: &str = "in-debian mount -t nfs4 -o vers=4.2,soft 10.77.1.50:/srv/files /mnt";
 

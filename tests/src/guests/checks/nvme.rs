@@ -117,8 +117,8 @@ fn check_fence_during_writes(first: &mut QemuGuest, second: &mut QemuGuest) -> R
     expect_answer(first, "read 0", "reads off")
 }
 
-/// Checks that each new incarnation registers its own key and removes stale ones. A host does not read as off
-/// while a key from any of its incarnations remains, on any adapter.
+/// Checks that each new incarnation registers its own key and removes stale ones. `read` must not report a
+/// host as cut off while a key from any of its incarnations remains, on any adapter.
 fn check_stale_keys(first: &mut QemuGuest, second: &mut QemuGuest, third: &mut QemuGuest) -> Result<()> {
     start_incarnation(first, DISK, 0, 2)?;
     expect_answer(first, "on", "acknowledged")?;
@@ -143,7 +143,7 @@ fn check_stale_keys(first: &mut QemuGuest, second: &mut QemuGuest, third: &mut Q
 
 /// Checks two machines with the same Host Identifier, which the disk cannot tell apart. The clone is refused
 /// while the original is registered. If the clone registers after the original was fenced, the original can
-/// write again, so it must not read as off.
+/// write again, so `read` must not report it as cut off.
 fn check_duplicate_identifier(
     first: &mut QemuGuest,
     second: &mut QemuGuest,
@@ -174,7 +174,7 @@ fn check_duplicate_identifier(
     expect_write(first, false, "a host whose clone was cut could write")
 }
 
-/// Checks that the driver names the missing capability. Those of the agent's unit
+/// Checks that the driver's error names the missing Linux capability. The capabilities in the agent's unit
 /// (`systemd/palisade.service`) allow SCSI commands, but not NVMe commands.
 fn check_missing_capability(host: &mut QemuGuest) -> Result<()> {
     for (capabilities, expected) in [
@@ -202,8 +202,8 @@ fn check_unsupported_targets(rack: &Rack, host: &mut QemuGuest) -> Result<()> {
         "on",
         "failed: refused: /dev/nvme0n2: Identify Namespace: the namespace does not support reservations (RESCAP)",
     )?;
-    let old = NvmetArray::start(rack, "old", GuestKernel::Stable, &[OLD_TARGET_DISK])?;
-    old.connect(host, HOST_IDENTIFIERS[2], 1)?;
+    let old_array = NvmetArray::start(rack, "old", GuestKernel::Stable, &[OLD_TARGET_DISK])?;
+    old_array.connect(host, HOST_IDENTIFIERS[2], 1)?;
     start_incarnation(host, OLD_TARGET_DISK, 2, 1)?;
     let answer = ask_driver(host, "prove 1")?;
     let expected = "Identify Controller: the controller does not support reservations (ONCS)";
@@ -269,17 +269,17 @@ fn expect_write(guest: &mut QemuGuest, should_succeed: bool, failure_message: &s
 
 /// Checks that `nvme resv-report` shows a Write Exclusive, Registrants Only reservation, and exactly these
 /// Host Identifiers and keys.
-fn expect_registrations(guest: &mut QemuGuest, registered: &[(&str, &str)]) -> Result<()> {
+fn expect_registrations(guest: &mut QemuGuest, expected: &[(&str, &str)]) -> Result<()> {
     let text = guest.run("nvme resv-report --eds /dev/nvme0n1")?;
-    let number = |name: &str| {
+    let field_value = |name: &str| {
         let line = text.lines().find(|line| line.starts_with(name));
-        line.and_then(|line| line.split(':').nth(1)).map(|number| number.trim().to_owned())
+        line.and_then(|line| line.split(':').nth(1)).map(|field_value| field_value.trim().to_owned())
     };
-    let header_matches =
-        number("rtype").as_deref() == Some("3") && number("regctl") == Some(registered.len().to_string());
-    let lists_all_keys = registered.iter().all(|(host, key)| {
+    let header_matches = field_value("rtype").as_deref() == Some("3")
+        && field_value("regctl") == Some(expected.len().to_string());
+    let lists_all_keys = expected.iter().all(|(host, key)| {
         let key = key.trim_start_matches("0x").trim_start_matches('0');
         text.contains(&format!("rkey       : {key}")) && text.contains(&host.replace('-', ""))
     });
-    ensure(header_matches && lists_all_keys, || format!("want {registered:?} in {text}"))
+    ensure(header_matches && lists_all_keys, || format!("want {expected:?} in {text}"))
 }

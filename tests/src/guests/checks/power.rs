@@ -13,7 +13,7 @@ use crate::lab::error::{Context, Result};
 const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time until the reset: three timeouts plus the margin.
 const RESET_BOUND: Duration = Duration::from_secs(32);
-const LOG_RUNS_COMMAND: &str = "workload log status";
+const WORKLOAD_STATUS_COMMAND: &str = "workload log status";
 const FIND_AGENT_COMMAND: &str =
     "grep -lx palisade-agent /proc/[0-9]*/comm | cut -d/ -f3 >/tmp/agent; test -s /tmp/agent";
 
@@ -22,7 +22,7 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
         rack,
         GuestClusterOptions { has_watchdog: true, ..GuestClusterOptions::default() },
     )?;
-    cluster.wait_for("a", STEP_TIMEOUT, LOG_RUNS_COMMAND)?;
+    cluster.wait_for("a", STEP_TIMEOUT, WORKLOAD_STATUS_COMMAND)?;
 
     // The disconnected host still has power, so its watchdog must expire before another host takes over. Stop
     // its agent too, which would otherwise kill the workloads, leave the cluster and disarm the watchdog.
@@ -33,14 +33,15 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
     guest.send_without_waiting("ip link set eth0 down; kill -STOP $(cat /tmp/agent)")?;
     guest.qmp().await_event("WATCHDOG", RESET_BOUND)?.context("a lives on, cut off: the event WATCHDOG")?;
     let time_to_reset = disconnected_at.elapsed();
-    // The timeout counts from the last feed, which may be a quarter of a timeout ago.
+    // The timeout is measured from the last feed, which may have been up to a quarter of a timeout before the
+    // disconnection.
     ensure(time_to_reset + WATCHDOG_TIMEOUT / 4 >= WATCHDOG_TIMEOUT, || {
         format!("the watchdog bit after {time_to_reset:?}")
     })?;
-    let early = cluster.guest("b")?.try_run(LOG_RUNS_COMMAND)?;
-    ensure(early.exit_code == Some(3), || "log ran on b before a was proven off".into())?;
+    let early_status = cluster.guest("b")?.try_run(WORKLOAD_STATUS_COMMAND)?;
+    ensure(early_status.exit_code == Some(3), || "log ran on b before a was proven off".into())?;
     cluster.switch_off("a")?;
-    cluster.wait_for("b", STEP_TIMEOUT, LOG_RUNS_COMMAND)?;
+    cluster.wait_for("b", STEP_TIMEOUT, WORKLOAD_STATUS_COMMAND)?;
     let time_to_failover = disconnected_at.elapsed();
     ensure(time_to_failover >= RESET_BOUND, || {
         format!("log ran on b after {time_to_failover:?}: too early for a proof")

@@ -17,7 +17,7 @@ use crate::suite::run::print_measurement;
 const SERVER: &str = "server";
 /// The guest writes at most two records per second, so this many take longer than Palisade's storage timeout.
 const WRITES_TO_OUTLAST_TIMEOUT: usize = 120;
-/// What a failover may take beyond the storage's own time-outs and the start of the guest.
+/// The time that a failover may take in addition to the storage's own timeouts and the start of the guest.
 const MAX_FAILOVER_OVERHEAD: Duration = Duration::from_secs(30);
 const STORAGE_LOST_COMMAND: &str = "palisade status --json | grep -q guest_storage_lost";
 
@@ -31,7 +31,7 @@ pub(super) fn check_iscsi(rack: &Rack) -> Result<()> {
 
 fn check(rack: &Rack, script: &'static str) -> Result<()> {
     let mut cluster = SharedStorageCluster::start(rack, script)?;
-    cluster.protect().context("the guest is protected")?;
+    cluster.add_guest_to_cluster().context("the guest is protected")?;
     cluster.lose_each_path(0).context("its host loses one path")?;
     cluster.restart_server(0).context("the server restarts")?;
     cluster.lose_storage(0).context("its host loses the storage")?;
@@ -45,7 +45,7 @@ struct SharedStorageCluster<'a> {
     server: Option<QemuGuest>,
     script: &'static str,
     /// The time from `virsh start` to the first write, most of which is due to the emulation.
-    start_by_hand: Duration,
+    manual_start_time: Duration,
 }
 
 impl<'a> SharedStorageCluster<'a> {
@@ -53,26 +53,26 @@ impl<'a> SharedStorageCluster<'a> {
         let workload = PairWorkload::SharedGuest(script);
         hypervisor::make_disks(rack, SERVER, workload)?;
         let server = Some(start_server(rack, SERVER, script)?);
-        Ok(Self { pair: HostPair::start(rack, workload)?, server, script, start_by_hand: Duration::ZERO })
+        Ok(Self { pair: HostPair::start(rack, workload)?, server, script, manual_start_time: Duration::ZERO })
     }
 
-    fn protect(&mut self) -> Result<()> {
+    fn add_guest_to_cluster(&mut self) -> Result<()> {
         (0..HOSTS.len()).try_for_each(|id| self.pair.wait_for(id, "storage has-paths 2"))?;
         run(&mut self.pair, 0, "storage define && virsh -q destroy shop")?;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         run(&mut self.pair, 0, "virsh -q start shop")?;
         self.pair.await_writes_on(0, 1)?;
-        self.start_by_hand = begun.elapsed();
+        self.manual_start_time = started_at.elapsed();
         if self.script == "nfs" {
             run(&mut self.pair, 0, "storage is-refused")?;
-            self.ask_server("storage prepare")?;
+            self.run_on_server("storage prepare")?;
         }
         run(&mut self.pair, 0, "storage protect")?;
-        self.settle(0)
+        self.await_failover_ready(0)
     }
 
     fn lose_each_path(&mut self, host: usize) -> Result<()> {
-        let before = run(&mut self.pair, host, GUEST_PID_COMMAND)?;
+        let pid_before = run(&mut self.pair, host, GUEST_PID_COMMAND)?;
         for network in STORAGE_NETWORKS {
             self.pair.guest(host)?.set_plugged(network, false)?;
             self.pair.wait_for(host, "storage has-paths 1")?;
@@ -80,25 +80,25 @@ impl<'a> SharedStorageCluster<'a> {
             self.pair.guest(host)?.set_plugged(network, true)?;
             self.pair.wait_for(host, "storage has-paths 2")?;
         }
-        self.check_not_restarted(host, &before)
+        self.check_not_restarted(host, &pid_before)
     }
 
     /// Powers the server off, and boots it again once Palisade has noticed the outage.
     fn restart_server(&mut self, host: usize) -> Result<()> {
-        let before = run(&mut self.pair, host, GUEST_PID_COMMAND)?;
-        let begun = Instant::now();
+        let pid_before = run(&mut self.pair, host, GUEST_PID_COMMAND)?;
+        let started_at = Instant::now();
         self.server = None;
         self.pair.wait_for(host, STORAGE_LOST_COMMAND)?;
-        let noticed = begun.elapsed();
+        let time_to_alarm = started_at.elapsed();
         self.server = Some(start_server(self.pair.rack, "restarted-server", self.script)?);
-        let back = begun.elapsed();
+        let time_to_server_return = started_at.elapsed();
         self.pair.await_writes_on(host, 1)?;
         println!(
-            "the server restarts: the alarm comes after {noticed:.0?}, the server is back after {back:.0?}, and the guest writes after {:.0?}",
-            begun.elapsed()
+            "the server restarts: the alarm comes after {time_to_alarm:.0?}, the server is back after {time_to_server_return:.0?}, and the guest writes after {:.0?}",
+            started_at.elapsed()
         );
         self.pair.await_writes_on(host, WRITES_TO_OUTLAST_TIMEOUT)?;
-        self.check_not_restarted(host, &before)
+        self.check_not_restarted(host, &pid_before)
     }
 
     /// Disconnects a host from the storage until the guest writes on the other host. A delayed write from the
@@ -114,29 +114,29 @@ impl<'a> SharedStorageCluster<'a> {
         self.expect_failover(1 - host, "a host loses the storage", path_timeout.max(STORAGE_TIMEOUT))?;
         if self.pair.guest(host)?.await_exit(Duration::ZERO) {
             println!("that host was fenced");
-            self.pair.bring_back(host)?;
+            self.pair.bring_online(host)?;
         } else {
             plug(&mut self.pair, true)?;
         }
         self.pair.wait_for(host, "storage has-paths 2")?;
         run(&mut self.pair, host, "sync && ! pidof qemu-system-x86_64")?;
-        self.settle(1 - host)
+        self.await_failover_ready(1 - host)
     }
 
     fn crash(&mut self, host: usize) -> Result<()> {
         self.pair.switch_off(host)?;
         self.expect_failover(1 - host, "a host crashes", Duration::ZERO)?;
-        self.pair.bring_back(host)?;
-        self.settle(1 - host)
+        self.pair.bring_online(host)?;
+        self.await_failover_ready(1 - host)
     }
 
     /// Checks that the guest resumes writing on host `to` in time. `storage_wait` is how long the failed host
     /// waits for its storage before it gives up.
     fn expect_failover(&mut self, to: usize, fault: &str, storage_wait: Duration) -> Result<()> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         self.pair.await_writes_on(to, 1)?;
-        let (took, start) = (begun.elapsed(), self.start_by_hand);
-        let storage_timeouts = storage_wait + parse_seconds(&self.ask_server("storage lease")?)?;
+        let (took, start) = (started_at.elapsed(), self.manual_start_time);
+        let storage_timeouts = storage_wait + parse_seconds(&self.run_on_server("storage lease")?)?;
         let overhead = took.saturating_sub(storage_timeouts + start);
         let parts = format!(
             "time-outs {} s, a start by hand {start:.0?}, Palisade {overhead:.0?}",
@@ -151,14 +151,14 @@ impl<'a> SharedStorageCluster<'a> {
     }
 
     fn check_not_restarted(&mut self, host: usize, pid_before: &str) -> Result<()> {
-        self.settle(host)?;
+        self.await_failover_ready(host)?;
         ensure(run(&mut self.pair, host, GUEST_PID_COMMAND)? == pid_before, || {
             "the guest was restarted".to_owned()
         })
     }
 
     /// Waits until the guest writes on this host, and the other one could take over.
-    fn settle(&mut self, host: usize) -> Result<()> {
+    fn await_failover_ready(&mut self, host: usize) -> Result<()> {
         let name = HOSTS.get(host).context("a name")?;
         self.pair.wait_for(
             host,
@@ -175,10 +175,10 @@ impl<'a> SharedStorageCluster<'a> {
     fn check_all_records(&mut self) -> Result<usize> {
         self.pair.check_no_split_brain()?;
         let acknowledged = self.pair.acknowledged_writes();
-        check_all_present(&acknowledged, &self.ask_server("storage read")?).map(|()| acknowledged.len())
+        check_all_present(&acknowledged, &self.run_on_server("storage read")?).map(|()| acknowledged.len())
     }
 
-    fn ask_server(&mut self, command: &str) -> Result<String> {
+    fn run_on_server(&mut self, command: &str) -> Result<String> {
         self.server.as_mut().context("the server")?.run(command)
     }
 }

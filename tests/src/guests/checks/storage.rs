@@ -33,8 +33,8 @@ pub(super) fn check_frozen_host(rack: &Rack) -> Result<()> {
     ensure(!keys.contains("iqn.2026-11.lab:a"), || format!("a is registered still: {keys}"))?;
     // Host `a` is not confirmed to be off, so it may still be running `log`.
     for host in ["b", "c"] {
-        let moved = cluster.guest(host)?.try_run("workload log status")?;
-        ensure(moved.exit_code == Some(3), || {
+        let log_status = cluster.guest(host)?.try_run("workload log status")?;
+        ensure(log_status.exit_code == Some(3), || {
             format!("log runs on {host}, and a's power is not confirmed off")
         })?;
     }
@@ -78,8 +78,10 @@ pub(super) fn check_fence_race(rack: &Rack) -> Result<()> {
 
     cluster.wait_for("b", STEP_TIMEOUT, DB_RUNS_COMMAND)?;
     cluster.wait_for("b", STEP_TIMEOUT, &journal_contains_command("\"kind\":\"isolated\""))?;
-    let dead = cluster.guest("b")?.try_run(&journal_contains_command(DEAD_RECORD))?;
-    ensure(dead.exit_code != Some(0), || "a is proven dead, and its BMC has not answered".into())?;
+    let death_record_search = cluster.guest("b")?.try_run(&journal_contains_command(DEAD_RECORD))?;
+    ensure(death_record_search.exit_code != Some(0), || {
+        "a is proven dead, and its BMC has not answered".into()
+    })?;
 
     cluster.bmc("a")?.set_silent(false)?;
     cluster.wait_for("b", ESCALATION_TIMEOUT, &journal_contains_command(DEAD_RECORD))?;

@@ -16,8 +16,8 @@ const TEST_MODULE: &str = "watchdog::tests::in_a_guest";
 const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(4);
 /// How much later than its timeout a watchdog may expire on a busy machine.
 const LATE_TOLERANCE: Duration = Duration::from_secs(4);
-/// How much earlier a watchdog may seem to expire. The timeout counts from the last feed, which is up to 0.2
-/// s before the fault, or more on a busy machine.
+/// How much earlier a watchdog may seem to expire. The timeout is measured from the last feed, which is up to
+/// 0.2 s before the fault, or more on a busy machine.
 const EARLY_TOLERANCE: Duration = Duration::from_secs(1);
 /// The longest test waits for several watchdog timeouts.
 const TEST_TIMEOUT: Duration = Duration::from_secs(90);
@@ -25,7 +25,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(90);
 /// An emulated hardware watchdog, and the kernel's software watchdog.
 const DRIVERS: [&str; 2] = ["i6300esb", "softdog"];
 
-pub(super) fn check_control(rack: &Rack) -> Result<()> {
+pub(super) fn check_driver_control(rack: &Rack) -> Result<()> {
     let tests = binaries::build_tests(rack, "palisade_agent")?;
     for driver in DRIVERS {
         let mut guest = boot(rack, driver, driver, &tests)?;
@@ -74,10 +74,13 @@ pub(super) fn check_expiry(rack: &Rack) -> Result<()> {
             .qmp()
             .await_event(event, WATCHDOG_TIMEOUT + LATE_TOLERANCE)?
             .context(format!("{name}: the event {event}"))?;
-        let after = start.elapsed();
-        println!("     {name}: {driver} set to {WATCHDOG_TIMEOUT:?} bit {:.2} s later", after.as_secs_f64());
-        ensure(after + EARLY_TOLERANCE >= WATCHDOG_TIMEOUT, || {
-            format!("{name}: bit after {after:?}, armed with {WATCHDOG_TIMEOUT:?}")
+        let time_to_expiry = start.elapsed();
+        println!(
+            "     {name}: {driver} set to {WATCHDOG_TIMEOUT:?} bit {:.2} s later",
+            time_to_expiry.as_secs_f64()
+        );
+        ensure(time_to_expiry + EARLY_TOLERANCE >= WATCHDOG_TIMEOUT, || {
+            format!("{name}: bit after {time_to_expiry:?}, armed with {WATCHDOG_TIMEOUT:?}")
         })?;
         let outcome =
             event_data.get(if driver == "softdog" { "reason" } else { "action" }).and_then(Value::as_str);

@@ -75,9 +75,9 @@ impl AddressHolders {
                 self.current_round.iter().find(|other| other.is_reply && other.sender != announcement.sender);
             self.conflict = self.conflict.or(other.map(|other| (*other, announcement)));
             // After a conflict, the two machines' alternating replies would only fill the list.
-            let is_new = self.conflict.is_none()
+            let is_new_holder = self.conflict.is_none()
                 && self.changes.last().is_none_or(|last| last.sender != announcement.sender);
-            if is_new && self.changes.len() < MAX_HOLDER_CHANGES {
+            if is_new_holder && self.changes.len() < MAX_HOLDER_CHANGES {
                 self.changes.push(announcement);
             }
         }
@@ -109,18 +109,19 @@ impl AddressHolders {
     ) -> Option<(AddressAnnouncement, AddressAnnouncement)> {
         let handovers = self.changes.iter().zip(self.changes.iter().skip(1)).enumerate();
         handovers
-            .filter(|(index, (_, returned))| {
-                self.changes.iter().take(*index).any(|announcement| announcement.sender == returned.sender)
+            .filter(|(index, (_, later_reply))| {
+                self.changes.iter().take(*index).any(|announcement| announcement.sender == later_reply.sender)
             })
-            .map(|(_, (successor, returned))| (*successor, *returned))
-            .find(|(successor, returned)| {
-                let (Some(_), Some(name)) = (host_with_mac(successor.sender), host_with_mac(returned.sender))
+            .map(|(_, (successor, later_reply))| (*successor, *later_reply))
+            .find(|(successor, later_reply)| {
+                let (Some(_), Some(name)) =
+                    (host_with_mac(successor.sender), host_with_mac(later_reply.sender))
                 else {
                     return false;
                 };
                 let start_times = runs.iter().filter(|run| run.host == name).map(|run| run.first_line_at_ms);
                 let last_start = start_times
-                    .filter(|first_ms| *first_ms <= returned.at_ms + MAX_FIRST_LINE_DELAY_MS)
+                    .filter(|first_ms| *first_ms <= later_reply.at_ms + MAX_FIRST_LINE_DELAY_MS)
                     .max();
                 last_start.is_none_or(|first_ms| first_ms < successor.at_ms)
             })
@@ -198,18 +199,18 @@ mod tests {
         // The replies arrive at 100 ms, 200 ms and 300 ms.
         let holders = holders_after(&["a", "b", "a"]);
         assert_eq!(holders.simultaneous_holders(), None);
-        let returned = |runs: &[WorkloadRun]| {
-            holders.stale_holder(host, runs).map(|(other, again)| (other.sender, again.at_ms))
+        let find_stale_holder = |runs: &[WorkloadRun]| {
+            holders.stale_holder(host, runs).map(|(other, stale_reply)| (other.sender, stale_reply.at_ms))
         };
-        assert_eq!(returned(&[run("a", 50), run("b", 150)]), Some((B, 300)));
-        assert_eq!(returned(&[run("a", 50), run("b", 150), run("a", 250)]), None);
+        assert_eq!(find_stale_holder(&[run("a", 50), run("b", 150)]), Some((B, 300)));
+        assert_eq!(find_stale_holder(&[run("a", 50), run("b", 150), run("a", 250)]), None);
         assert_eq!(
-            returned(&[run("a", 50), run("b", 150), run("a", 5000)]),
+            find_stale_holder(&[run("a", 50), run("b", 150), run("a", 5000)]),
             Some((B, 300)),
             "started too late"
         );
         // Machine B is not a host here, as if someone had added the address to it by hand.
-        let stranger = |mac: EthernetAddress| (mac == A).then_some("a");
-        assert_eq!(holders.stale_holder(stranger, &[run("a", 50)]), None);
+        let only_a_is_host = |mac: EthernetAddress| (mac == A).then_some("a");
+        assert_eq!(holders.stale_holder(only_a_is_host, &[run("a", 50)]), None);
     }
 }

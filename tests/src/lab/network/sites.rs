@@ -67,7 +67,8 @@ impl LabNetwork {
         }
         self.run_ip_batch("switch", &switch_batch)?;
         self.run_ip_batch("bmc", &bmc_batch)?;
-        // Otherwise, each port would answer for the BMCs of both sites.
+        // Answer ARP requests only on the port that has the address. By default, each port would answer for
+        // the BMCs of both sites.
         let own_addresses_only = "echo 1 >/proc/sys/net/ipv4/conf/all/arp_ignore";
         shell::run("ip", &["netns", "exec", &self.netns("bmc"), "sh", "-c", own_addresses_only]).map(drop)
     }

@@ -12,9 +12,9 @@ use crate::lab::error::{Context, LabError, Result};
 use crate::lab::writers::DatabaseWriters;
 use crate::lab::{Lab, clock_ms, wait};
 
-/// The heartbeats and the clients share this link with the WAL.
+/// Limits a host's link to 100 Mbit/s. Heartbeats, clients and WAL replication all share that link.
 const THROTTLE_LINK_COMMAND: &str = "tc qdisc add dev eth1 root tbf rate 100mbit burst 256k latency 20ms";
-/// Three times as long as one MiB takes on the throttled link.
+/// The time allowed for each MiB, which is three times its transfer time on the throttled link.
 const TIME_PER_MIB: Duration = Duration::from_millis(250);
 /// A pause in commits counts as a gap only above this length. Under load, a normal commit can take almost as
 /// long.
@@ -35,7 +35,7 @@ pub fn measure_bulk_load(mib: u64) -> Result<()> {
 fn run_bulk_load(lab: &Lab, writers: &DatabaseWriters, mib: u64) -> Result<()> {
     let (primary, standby) = primary_and_standby(lab)?;
     lab.run_shell(&primary, THROTTLE_LINK_COMMAND)?;
-    let begun = clock_ms();
+    let started_at = clock_ms();
     let rows = administrator::rows_query(mib.saturating_mul(ROWS_PER_MIB));
     let load = format!("runuser -u postgres -- psql -Xc 'create table loaded as {rows}' >/srv/load 2>&1");
     lab.run_shell(&primary, &format!("({load}; touch /srv/loaded) {BACKGROUND_SUFFIX}"))?;
@@ -49,18 +49,21 @@ fn run_bulk_load(lab: &Lab, writers: &DatabaseWriters, mib: u64) -> Result<()> {
             (poll_count + 1, takeover_promise::promised_takeover_time(lab, &standby, &standby));
         is_loaded || !matches!(promised, Ok(Some(_)))
     });
-    let took = clock_ms() - begun;
-    let promised = promised?.context(format!("a `yes` for the standby after {took} ms of the load"))?;
-    has_ended.then_some(()).context(format!("the end of the load after {took} ms"))?;
+    let duration_ms = clock_ms() - started_at;
+    let promised =
+        promised?.context(format!("a `yes` for the standby after {duration_ms} ms of the load"))?;
+    has_ended.then_some(()).context(format!("the end of the load after {duration_ms} ms"))?;
     lab.run_shell(&primary, "cat /srv/load && grep -q '^SELECT' /srv/load")?;
-    // The journal shows whether the standby was dropped between two polls.
+    // The journal shows whether the standby fell out of sync between two polls.
     let journal = lab.journal(&primary)?;
-    if let Some(line) = journal.iter().find(|line| line.boot_ms > begun && line.text().contains("left_out")) {
+    if let Some(line) =
+        journal.iter().find(|line| line.boot_ms > started_at && line.text().contains("left_out"))
+    {
         return Err(LabError::new(format!("the standby was left out: {}", line.text())));
     }
-    let gap = writers.longest_gap_ms(begun);
+    let gap = writers.longest_gap_ms(started_at);
     println!(
-        "{mib} MiB in {took} ms. The standby counted at all {poll_count} looks. Other clients waited up to {gap} ms"
+        "{mib} MiB in {duration_ms} ms. The standby counted at all {poll_count} looks. Other clients waited up to {gap} ms"
     );
     let takeover = takeover_promise::measure_takeover(lab, writers, &primary, promised)?;
     println!(
@@ -79,9 +82,8 @@ fn run_bulk_load(lab: &Lab, writers: &DatabaseWriters, mib: u64) -> Result<()> {
 /// row is missing.
 pub fn measure_restarts(times: usize) -> Result<()> {
     let (mut lab, writers) = start_lab(None)?;
-    let restarted = run_restarts(&mut lab, &writers, times);
-    let slow_restarts =
-        restarted.map_err(|error| LabError::new(format!("{error}\n{}", diagnostics(&lab))))?;
+    let result = run_restarts(&mut lab, &writers, times);
+    let slow_restarts = result.map_err(|error| LabError::new(format!("{error}\n{}", diagnostics(&lab))))?;
     if slow_restarts > 0 {
         return Err(LabError::new(format!(
             "{slow_restarts} of {times} restarts had more than one gap, or one of more than {LONGEST_GAP_MS} ms"
@@ -104,21 +106,22 @@ fn run_restarts(lab: &mut Lab, writers: &DatabaseWriters, times: usize) -> Resul
     for _ in 0..times {
         let (primary, _) = repair_all(lab, writers)?;
         await_pgbench(lab, &primary)?;
-        let begun = clock_ms();
+        let started_at = clock_ms();
         administrator::upgrade(lab, &primary)?;
-        let took = clock_ms() - begun;
+        let duration_ms = clock_ms() - started_at;
         repair_all(lab, writers)?;
-        let (gaps, longest) = (writers.gaps_ms(begun, GAP_THRESHOLD_MS), writers.longest_gap_ms(begun));
+        let (gaps, longest) =
+            (writers.gaps_ms(started_at, GAP_THRESHOLD_MS), writers.longest_gap_ms(started_at));
         let rows = writers.check_no_rows_lost()?;
         println!(
-            "restart in {took} ms: longest gap {longest} ms, gaps above {GAP_THRESHOLD_MS} ms: {gaps:?}, {rows} rows"
+            "restart in {duration_ms} ms: longest gap {longest} ms, gaps above {GAP_THRESHOLD_MS} ms: {gaps:?}, {rows} rows"
         );
         slow_restarts += usize::from(gaps.len() > 1 || longest > LONGEST_GAP_MS);
     }
     Ok(slow_restarts)
 }
 
-/// Waits until `pgbench` has written enough for a checkpoint to have work.
+/// Waits until `pgbench` has written enough that a checkpoint has dirty pages to flush.
 fn await_pgbench(lab: &Lab, primary: &str) -> Result<()> {
     let recent = "select count(*) > 1000 from pgbench_history where mtime > pg_postmaster_start_time() and mtime > now() - '20 s'::interval";
     let has_written = format!("runuser -u postgres -- psql -XAtc \"{recent}\" | grep -x t");

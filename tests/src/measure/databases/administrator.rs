@@ -13,7 +13,8 @@ const BIN_DIR: &str = "/usr/lib/postgresql/${PG}/bin";
 pub(super) const BACKGROUND_SUFFIX: &str = ">/dev/null 2>&1 </dev/null &";
 /// A load writes about 1 KiB of WAL for each row.
 pub(super) const ROWS_PER_MIB: u64 = 1024;
-/// Larger than the lag that an idle standby may have, but small enough to keep a round short.
+/// The size of a bulk load. This is larger than the replication lag that an idle standby may have, but small
+/// enough to keep a round short.
 const LOAD_MIB: u64 = 32;
 
 /// Commands that damage files or settings that Palisade manages. They run in PostgreSQL's configuration
@@ -45,25 +46,25 @@ const SETTINGS: [(&str, &[&str]); 6] = [
 #[derive(Clone, Copy, Debug)]
 pub(super) enum AdminTask {
     /// Adds a setting to `postgresql.conf`, and reloads.
-    Edits(&'static str, &'static str),
-    AltersSystem(&'static str, &'static str),
+    EditConfig(&'static str, &'static str),
+    AlterSystem(&'static str, &'static str),
     /// Runs one of [`FILE_DAMAGE_COMMANDS`], and reloads.
-    SpoilsOwnFile {
+    DamageManagedFile {
         command: &'static str,
         on_standby: bool,
     },
     /// Takes a snapshot of a host, and restores it later while the workload is stopped.
-    RollsBack {
+    RollBack {
         standby: bool,
         reboots_both: bool,
     },
-    Loads,
+    BulkLoad,
     /// A query on the standby holds up the replay of a `TRUNCATE`.
-    RunsBlockingReport,
-    PausesReplay,
-    Restarts,
+    RunBlockingReport,
+    PauseReplay,
+    Restart,
     /// A minor upgrade of both hosts.
-    Upgrades,
+    Upgrade,
 }
 
 /// Creates the tables that the tasks use.
@@ -78,34 +79,33 @@ impl AdminTask {
     pub(super) fn choose(random: &mut Random) -> Result<Self> {
         let (name, values) = *random.choose(&SETTINGS)?;
         let value = *random.choose(values)?;
-        let (edits, alters) = (Self::Edits(name, value), Self::AltersSystem(name, value));
-        let restarts = *random.choose(&[Self::Restarts, Self::Upgrades])?;
-        let spoils = Self::SpoilsOwnFile {
+        let (edit_config, alter_system) = (Self::EditConfig(name, value), Self::AlterSystem(name, value));
+        let restart_or_upgrade = *random.choose(&[Self::Restart, Self::Upgrade])?;
+        let damage_file = Self::DamageManagedFile {
             command: random.choose(&FILE_DAMAGE_COMMANDS)?,
             on_standby: random.below(2) == 0,
         };
-        let rolls_back =
-            Self::RollsBack { standby: random.below(2) == 0, reboots_both: random.below(2) == 0 };
+        let rollback = Self::RollBack { standby: random.below(2) == 0, reboots_both: random.below(2) == 0 };
         let weighted_tasks = [
-            edits,
-            edits,
-            alters,
-            alters,
-            alters,
-            Self::Loads,
-            Self::RunsBlockingReport,
-            Self::PausesReplay,
-            restarts,
-            spoils,
-            spoils,
-            rolls_back,
+            edit_config,
+            edit_config,
+            alter_system,
+            alter_system,
+            alter_system,
+            Self::BulkLoad,
+            Self::RunBlockingReport,
+            Self::PauseReplay,
+            restart_or_upgrade,
+            damage_file,
+            damage_file,
+            rollback,
         ];
         random.choose(&weighted_tasks).copied()
     }
 
     /// Whether the workload may run on the other host afterwards.
     pub(super) fn may_move_workload(self) -> bool {
-        matches!(self, Self::Restarts | Self::Upgrades | Self::RollsBack { .. })
+        matches!(self, Self::Restart | Self::Upgrade | Self::RollBack { .. })
     }
 
     pub(super) fn run(
@@ -123,38 +123,38 @@ impl AdminTask {
             })
         };
         match self {
-            Self::Edits(name, value) => lab.run_shell(
+            Self::EditConfig(name, value) => lab.run_shell(
                 primary,
                 &format!("echo \"{name} = '{value}'\" >>{CONFIG_DIR}/postgresql.conf && {reload}"),
             ),
-            Self::AltersSystem(name, value) => lab.run_shell(
+            Self::AlterSystem(name, value) => lab.run_shell(
                 primary,
                 &format!("{PSQL} -c \"alter system set {name} = '{value}'\" && {reload}"),
             ),
-            Self::SpoilsOwnFile { command, on_standby } => {
+            Self::DamageManagedFile { command, on_standby } => {
                 let host = if on_standby { standby } else { primary };
                 lab.run_shell(host, &format!("cd {CONFIG_DIR} && {command}"))?;
                 run_with_retries(lab, host, &reload)
             }
-            Self::RollsBack { standby: true, reboots_both } => {
+            Self::RollBack { standby: true, reboots_both } => {
                 roll_back(lab, writers, standby, primary, reboots_both)
             }
-            Self::RollsBack { standby: false, reboots_both } => {
+            Self::RollBack { standby: false, reboots_both } => {
                 roll_back(lab, writers, primary, standby, reboots_both)
             }
-            Self::Loads => {
+            Self::BulkLoad => {
                 let rows = rows_query(LOAD_MIB * ROWS_PER_MIB);
                 lab.run_shell(
                     primary,
                     &format!("{PSQL} -c 'truncate loaded; insert into loaded {rows}' {BACKGROUND_SUFFIX}"),
                 )
             }
-            Self::RunsBlockingReport => start_blocking_report(lab, primary, standby),
-            Self::PausesReplay => {
+            Self::RunBlockingReport => start_blocking_report(lab, primary, standby),
+            Self::PauseReplay => {
                 run_with_retries(lab, standby, &format!("{PSQL} -c 'select pg_wal_replay_pause()'"))
             }
-            Self::Restarts => restart(lab, primary),
-            Self::Upgrades => upgrade(lab, primary),
+            Self::Restart => restart(lab, primary),
+            Self::Upgrade => upgrade(lab, primary),
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::lab::writers::DatabaseWriters;
 use crate::lab::{Lab, clock_ms, shell, wait};
 use crate::measure::bench;
 
-/// Patroni has no virtual IP, so the clients of both try one host after the other.
+/// Patroni has no virtual IP, so the clients of both systems try one host after the other.
 const SERVERS: &str = "10.77.1.1,10.77.1.2";
 const PACKAGES: [&str; 3] =
     ["patroni=patroni", "etcd=etcd-server", "/usr/lib/python3/dist-packages/etcd=python3-etcd"];
@@ -43,8 +43,8 @@ enum Incident {
 
 /// The `shared_buffers` of a cluster, and the incidents to measure on it. Large buffers get a separate
 /// cluster, because they slow down every stop and start.
-type Round = (&'static str, &'static [(&'static str, Incident)]);
-const ROUNDS: [Round; 2] = [
+type ClusterCase = (&'static str, &'static [(&'static str, Incident)]);
+const CLUSTER_CASES: [ClusterCase; 2] = [
     (
         "128MB",
         &[
@@ -67,19 +67,20 @@ pub fn run(times: usize) -> Result<()> {
         std::process::Command::new("sh").args(install).args(PACKAGES).status().context("packages.sh")?;
     installed.success().then_some(()).context("the installation of Patroni")?;
     println!("{:<28} {:>8} {:>8} {:>8}", "ms without a write", "median", "best", "worst");
-    for (system, round) in
-        [System::Palisade, System::Patroni].into_iter().flat_map(|system| ROUNDS.map(|round| (system, round)))
+    for (system, case) in [System::Palisade, System::Patroni]
+        .into_iter()
+        .flat_map(|system| CLUSTER_CASES.map(|case| (system, case)))
     {
         let mut lab = Lab::build(&LabHardware::read(&folder().join("three-hosts.toml"))?.with_fence_delay())?;
         system
-            .measure(&mut lab, round, times)
+            .measure(&mut lab, case, times)
             .map_err(|error| LabError::new(format!("{error}\n{}", diagnostics(&lab))))?;
     }
     Ok(())
 }
 
 impl System {
-    fn measure(self, lab: &mut Lab, (buffers, incidents): Round, times: usize) -> Result<()> {
+    fn measure(self, lab: &mut Lab, (buffers, incidents): ClusterCase, times: usize) -> Result<()> {
         lab.run_shell("a", &format!("echo {buffers} >/srv/buffers"))?;
         ["c", "b", "a"].into_iter().try_for_each(|host| self.install(lab, host))?;
         lab.run_shell(self.await_roles(lab)?.0, CREATE_TABLE_COMMAND)?;
@@ -123,7 +124,7 @@ impl System {
             lab.run_shell(primary, DIRTY_ONE_GIB_COMMAND)?;
         }
         wait::pause(LOAD_TIME);
-        let begun = clock_ms();
+        let started_at = clock_ms();
         let crashed_host = match incident {
             Incident::PrimaryDies => Some(primary),
             Incident::StandbyDies => Some(standby),
@@ -171,7 +172,7 @@ impl System {
             }
         }
         self.await_roles(lab)?;
-        Ok(writers.longest_gap_ms(begun))
+        Ok(writers.longest_gap_ms(started_at))
     }
 
     /// Waits for a primary with a synchronous standby, and returns their hosts.

@@ -59,9 +59,9 @@ struct Round {
     faults: Vec<(DatabaseFault, Duration)>,
     /// Whether the primary's host is crashed to test the promised takeover time. After faults, this happens
     /// as soon as both replicas are complete again.
-    takes_over: bool,
+    tests_takeover: bool,
     /// Whether `palisade copy list` runs on the standby's host instead of the primary's.
-    asks_standby: bool,
+    queries_standby: bool,
 }
 
 /// Plays `count` rounds. A takeover may take `slack` longer than promised.
@@ -74,17 +74,17 @@ pub fn run(count: usize, seed: u64, budget: Option<u8>, slack: Duration, only_fa
         let (mut lab, writers) = start_lab_with_large_disks(budget)?;
         administrator::prepare(&lab, &primary_and_standby(&lab)?.0)?;
         for number in numbers {
-            let (round, begun) = (Round::choose(&mut random, only_faults)?, clock_ms());
+            let (round, started_at) = (Round::choose(&mut random, only_faults)?, clock_ms());
             let faults: Vec<DatabaseFault> = round.faults.iter().map(|(fault, _)| *fault).collect();
             let name = format!("round {number}: {:?} {faults:?}", round.work);
-            let played = round.play(&mut lab, &writers, slack);
-            let checked = played.and_then(|takeover| Ok((takeover, writers.check_no_rows_lost()?)));
+            let play_result = round.play(&mut lab, &writers, slack);
+            let check_result = play_result.and_then(|takeover| Ok((takeover, writers.check_no_rows_lost()?)));
             let (takeover, rows) = check::check_invariants(&lab)
-                .and(checked)
+                .and(check_result)
                 .map_err(|error| LabError::new(format!("{name}: {error}\n{}", diagnostics(&lab))))?;
             takeovers.extend(takeover);
             let takeover = takeover.map(|(ms, promised)| format!(", takeover in {ms} ms of {promised:?}"));
-            let (took, gap) = (clock_ms() - begun, writers.longest_gap_ms(begun));
+            let (took, gap) = (clock_ms() - started_at, writers.longest_gap_ms(started_at));
             println!(
                 "{name}{}, {rows} rows, no write for {gap} ms, {took} ms in all",
                 takeover.unwrap_or_default()
@@ -107,9 +107,9 @@ impl Round {
             (0..=random.below(3)).map(|_| AdminTask::choose(random)).collect::<Result<Vec<_>>>()?;
         // Run the tasks that block WAL replay last, because an administrator would not restart a server in
         // that state.
-        let holds_replay =
-            |work: &AdminTask| matches!(work, AdminTask::RunsBlockingReport | AdminTask::PausesReplay);
-        work.sort_by_key(holds_replay);
+        let blocks_replay =
+            |work: &AdminTask| matches!(work, AdminTask::RunBlockingReport | AdminTask::PauseReplay);
+        work.sort_by_key(blocks_replay);
         let mut faults: Vec<(DatabaseFault, Duration)> = Vec::new();
         let count = if random.below(FAULTS_ONE_IN) == 0 || only_faults { 1 + random.below(3) } else { 0 };
         for _ in 0..count {
@@ -128,8 +128,8 @@ impl Round {
         Ok(Self {
             work: if only_faults { Vec::new() } else { work },
             pause: Duration::from_millis(random.below(MAX_PAUSE_AFTER_TASKS_MS)),
-            takes_over: faults.is_empty() || (random.below(2) == 0 && !only_faults),
-            asks_standby: random.below(2) == 0,
+            tests_takeover: faults.is_empty() || (random.below(2) == 0 && !only_faults),
+            queries_standby: random.below(2) == 0,
             faults,
         })
     }
@@ -153,8 +153,8 @@ impl Round {
             self.inject_faults(lab)?;
             (primary, standby) = repair_all(lab, writers)?;
         }
-        let queried_host = if self.asks_standby { &standby } else { &primary };
-        let promised = if self.takes_over {
+        let queried_host = if self.queries_standby { &standby } else { &primary };
+        let promised = if self.tests_takeover {
             takeover_promise::promised_takeover_time(lab, queried_host, &standby)?
         } else {
             None
@@ -168,7 +168,7 @@ impl Round {
 
     fn inject_faults(&self, lab: &mut Lab) -> Result<()> {
         for (index, (fault, pause)) in self.faults.iter().enumerate() {
-            // During a takeover there is no primary, so assume a fixed order.
+            // During a takeover there is no primary, so assume that `a` is the primary.
             let (primary, other) =
                 primary_and_standby(lab).unwrap_or_else(|_| ("a".to_owned(), "b".to_owned()));
             // Injection fails on a host that is already off, which is harmless.

@@ -42,7 +42,7 @@ pub(super) fn measure_takeover(
     primary: &str,
     limit: Duration,
 ) -> Result<u64> {
-    let begun = clock_ms();
+    let started_at = clock_ms();
     lab.machine(primary)?.switch_off()?;
     let (after_fault_ms, mut first_write_ms) = (clock_ms() + IN_FLIGHT_MS, None);
     let promise = format!("`copy list` has promised a takeover within {limit:?}");
@@ -50,7 +50,7 @@ pub(super) fn measure_takeover(
         first_write_ms = writers.first_acknowledged_after(after_fault_ms);
         first_write_ms.map(drop).context("an acknowledged row")
     })?;
-    let took = first_write_ms.unwrap_or(u64::MAX).saturating_sub(begun);
+    let took = first_write_ms.unwrap_or(u64::MAX).saturating_sub(started_at);
     if Duration::from_millis(took) > limit {
         return Err(LabError::new(format!("{promise}, and it took {took} ms")));
     }

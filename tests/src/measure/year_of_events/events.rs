@@ -27,8 +27,11 @@ pub(super) struct YearEvent {
     pub(super) must_be_harmless: bool,
     #[serde(rename = "quiet")]
     pub(super) is_silent_damage: bool,
+    /// How many copies of the event the deck has.
     times: Option<usize>,
+    /// A known bug. The event is not drawn until that bug is fixed.
     waits_for: Option<String>,
+    /// For an event that breaks a rule on purpose, the check that must fail.
     fails: Option<Judge>,
     pub(super) undo: String,
 }
@@ -58,7 +61,7 @@ impl EventTable {
     }
 
     /// Draws `count` events as from a shuffled deck of cards, so that a long year includes every event.
-    /// Sabotage events and those that wait for a bug fix are left out.
+    /// Events that break a rule on purpose, and those that wait for a bug fix, are left out.
     pub(super) fn draw_shuffled(
         &self,
         count: usize,
@@ -77,7 +80,7 @@ impl EventTable {
         Ok(dealt)
     }
 
-    /// The events that break a rule on purpose, each with the judge of that rule.
+    /// The events that break a rule on purpose, each with the judge (check) that must detect the violation.
     pub(super) fn sabotage_events(&self) -> impl Iterator<Item = (&String, &YearEvent, Judge)> {
         self.0.iter().filter_map(|(name, event)| Some((name, event, event.fails?)))
     }

@@ -14,11 +14,16 @@ use crate::lab::random::Random;
 /// Calm`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub(super) enum Judge {
+    /// While the status reports "All is well", the cluster survives the loss of a host.
     Promise,
+    /// No acknowledged data is lost.
     Data,
+    /// A harmless event gets no host fenced and no workload restarted.
     #[serde(rename = "No harm")]
     NoHarm,
+    /// A command that reports success has taken effect.
     Done,
+    /// After an event, the cluster returns to a healthy state.
     Calm,
 }
 
@@ -44,7 +49,7 @@ impl Display for Judge {
 
 /// Crashes a host as soon as the status reports "All is well", and checks the failover. Waiting any longer
 /// would hide a status that turns healthy too early.
-pub(super) fn check_failover_promise(year: &mut YearRun, random: &mut Random) -> StepResult {
+pub(super) fn check_failover_when_healthy(year: &mut YearRun, random: &mut Random) -> StepResult {
     let queried_host = random.choose(&HOSTS)?;
     let (victim, survivor) = *random.choose(&[("{host}", "{other}"), ("{other}", "{host}")])?;
     year.play(&format!("wait {queried_host} succeeds \"judge becomes-well\" within 45s # Calm"))?;
@@ -53,7 +58,7 @@ pub(super) fn check_failover_promise(year: &mut YearRun, random: &mut Random) ->
 
 /// Checks that, after the spare host has been damaged, either the status stops reporting "All is well" or the
 /// spare host can still take over.
-pub(super) fn check_promise_despite_damage(year: &mut YearRun, random: &mut Random) -> StepResult {
+pub(super) fn check_failover_despite_damage(year: &mut YearRun, random: &mut Random) -> StepResult {
     if year.try_play("expect {host} succeeds \"judge stays-well\"") {
         return crash(year, "{host}", "{other}", random);
     }
@@ -89,7 +94,7 @@ pub(super) fn check_no_harm(year: &mut YearRun) -> StepResult {
     on_each_host(year, "expect HOST succeeds \"judge unharmed\" # No harm")
 }
 
-pub(super) fn check_calm(year: &mut YearRun) -> StepResult {
+pub(super) fn check_cluster_settles(year: &mut YearRun) -> StepResult {
     on_each_host(year, "wait HOST succeeds \"judge calm\" within 45s # Calm")?;
     year.play("wait witness succeeds \"judge answers web shop erp wiki\" within 5s # Calm")?;
     on_each_host(year, "expect HOST succeeds \"judge no-piles\" # Calm")

@@ -1,5 +1,7 @@
 //! Runs the cluster of a simulated year, and records every step as a scenario in `.lab`. The scenario is kept
 //! for replay if the year fails, and removed if it passes.
+//!
+//! A *judge* is an independent check of one rule, such as that no data is lost.
 
 use std::fmt::{self, Display};
 use std::fs;
@@ -37,7 +39,7 @@ pub(super) struct YearRun {
     lab: Lab,
     mark: LabMark,
     seed: u64,
-    begun: Instant,
+    started_at: Instant,
     scenario: PathBuf,
     steps: String,
 }
@@ -57,16 +59,16 @@ impl YearRun {
                 &scenario.display().to_string(),
             ],
         )?;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let lab = Lab::build(&LabHardware::read(&scenario.join("hardware.toml"))?)?;
         println!("seed {seed}, in {}", lab.dir.display());
         let (placeholders, mark, steps) = Default::default();
-        let mut year = Self { placeholders, lab, mark, seed, begun, scenario, steps };
+        let mut year = Self { placeholders, lab, mark, seed, started_at, scenario, steps };
         year.add_heading("the first day");
-        let played = year
+        let result = year
             .play(&shell::read(&folder().join("first-day"))?)
-            .and_then(|()| judges::check_calm(&mut year));
-        played.map_err(|failure| year.to_error(&failure))?;
+            .and_then(|()| judges::check_cluster_settles(&mut year));
+        result.map_err(|failure| year.to_error(&failure))?;
         Ok(year)
     }
 
@@ -77,7 +79,7 @@ impl YearRun {
             text.lines().for_each(|line| println!("    {line}"));
             drop(fs::remove_file(remarks));
         }
-        println!("{:6.0} s  {title}", self.begun.elapsed().as_secs_f64());
+        println!("{:6.0} s  {title}", self.started_at.elapsed().as_secs_f64());
         self.steps.push_str(&format!("\n# {title}\n"));
     }
 
@@ -85,8 +87,8 @@ impl YearRun {
         for step in parse::parse(&self.placeholders.substitute(steps))? {
             self.steps.push_str(&format!("{}\n", step.text));
             shell::write(&self.scenario.join("steps"), &self.steps, 0o644)?;
-            let played = play_step(&mut self.lab, &self.scenario, &mut self.mark, &step).context(&step.text);
-            played.map_err(|error| StepFailure { judge: Judge::from_step(&step.text), error })?;
+            let result = play_step(&mut self.lab, &self.scenario, &mut self.mark, &step).context(&step.text);
+            result.map_err(|error| StepFailure { judge: Judge::from_step(&step.text), error })?;
         }
         Ok(())
     }

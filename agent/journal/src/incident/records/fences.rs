@@ -13,7 +13,7 @@ use super::super::timeline::{ImportanceContext, MAX_IMPORTANCE};
 use super::super::wording::{fence_failure, fence_reason, not_healthy};
 use super::{IncidentRecord, TimedRecord};
 
-/// Any step of a fence begins or continues an incident of its victim.
+/// Returns the role of a fence step, which begins or continues an incident of the host being fenced.
 fn role_of_fence_step(victim: &NamedIncarnation, finder: &IncidentFinder) -> RecordRole {
     if victim.host == finder.host { RecordRole::opens_lasting(&victim.life) } else { RecordRole::Unrelated }
 }
@@ -34,13 +34,13 @@ fn role_of_device_order(
     }
 }
 
-/// A peer's report of a proof is less important than the proof itself.
-fn weight_of_proof(basis: Option<&ProofBasis>) -> u8 {
+/// Returns the importance of a proof. A peer's report of a proof ranks below the proof itself.
+fn importance_of_proof(basis: Option<&ProofBasis>) -> u8 {
     if matches!(basis, Some(ProofBasis::ReportedByPeer { .. })) { 2 } else { MAX_IMPORTANCE }
 }
 
 impl IncidentRecord for FenceDecided {
-    const WEIGHT: u8 = 9;
+    const IMPORTANCE: u8 = 9;
 
     fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         role_of_fence_step(&self.victim, finder)
@@ -56,7 +56,7 @@ impl IncidentRecord for OrderIntended {
         role_of_device_order(&self.victim, self.command, finder)
     }
 
-    fn weight(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
+    fn importance(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
         match self.command {
             DeviceCommand::Off => 8,
             DeviceCommand::On => 3,
@@ -81,7 +81,7 @@ impl IncidentRecord for OrderAnswered {
         role_of_device_order(&self.victim, self.command, finder)
     }
 
-    fn weight(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
+    fn importance(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
         match self.command {
             DeviceCommand::Off => 7,
             DeviceCommand::On => 2,
@@ -124,16 +124,18 @@ impl IncidentRecord for Dead {
         let victim = &self.victim;
         if victim.host == finder.host {
             RecordRole::EndsIncarnation { incarnation: victim.life.clone() }
-        } else if finder.lost_by_hosts.remove(&victim.host) && finder.lost_by_hosts.is_empty() {
-            // The last host that could not reach this host is now dead.
+        } else if finder.hosts_without_contact.remove(&victim.host) && finder.hosts_without_contact.is_empty()
+        {
+            // The dead host was the only one left that could not reach the incident's host, so the incident
+            // is over.
             RecordRole::ClosesIncident
         } else {
             RecordRole::Unrelated
         }
     }
 
-    fn weight(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
-        weight_of_proof(self.basis.as_ref())
+    fn importance(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
+        importance_of_proof(self.basis.as_ref())
     }
 
     fn describe_step(&self, writer: &str, host: &str) -> String {
@@ -164,8 +166,8 @@ impl IncidentRecord for Isolated {
         role_of_fence_step(&self.victim, finder)
     }
 
-    fn weight(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
-        weight_of_proof(self.basis.as_ref())
+    fn importance(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
+        importance_of_proof(self.basis.as_ref())
     }
 
     fn describe_step(&self, writer: &str, host: &str) -> String {
@@ -177,12 +179,12 @@ impl IncidentRecord for Isolated {
 }
 
 impl IncidentRecord for FenceFailed {
-    const WEIGHT: u8 = 8;
+    const IMPORTANCE: u8 = 8;
 
     fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         let is_last_attempt = self.retry_in_ms == 0;
-        if is_last_attempt && self.victim.host == finder.host && finder.lost_by_hosts.is_empty() {
-            // The fence is not tried again, and every host can reach the host.
+        if is_last_attempt && self.victim.host == finder.host && finder.hosts_without_contact.is_empty() {
+            // The fence is not tried again, and all peers can reach the victim.
             RecordRole::ClosesIncident
         } else {
             role_of_fence_step(&self.victim, finder)
@@ -199,15 +201,15 @@ impl IncidentRecord for FenceFailed {
 }
 
 impl IncidentRecord for Withheld {
-    const WEIGHT: u8 = 7;
+    const IMPORTANCE: u8 = 7;
 
     fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         match finder.is_about_host(&self.subject) {
             Some(false) => RecordRole::Unrelated,
             Some(true) if self.step == Some(WithheldStep::Fence) => {
-                // The fence is abandoned, but the incident continues while some host cannot reach this one.
-                let is_over =
-                    finder.lost_by_hosts.is_empty() || self.reason == Some(WithheldReason::HostReturned);
+                // The fence is abandoned, but the incident continues while some host cannot reach the victim.
+                let is_over = finder.hosts_without_contact.is_empty()
+                    || self.reason == Some(WithheldReason::HostReturned);
                 if is_over { RecordRole::ClosesIncident } else { RecordRole::JoinsIncident }
             }
             Some(true) => RecordRole::opens_any_incarnation(Severity::Serious, OpeningKind::Transient),

@@ -14,14 +14,14 @@ impl IncidentRecord for Probe {
         }
         match self.verdict {
             ProbeVerdict::Failed => RecordRole::opens_transient(&record.line.incarnation),
-            ProbeVerdict::Healthy if finder.lost_by_hosts.is_empty() => RecordRole::ClosesIncident,
+            ProbeVerdict::Healthy if finder.hosts_without_contact.is_empty() => RecordRole::ClosesIncident,
             ProbeVerdict::Healthy | ProbeVerdict::Degraded | ProbeVerdict::Unknown => {
                 RecordRole::JoinsIncident
             }
         }
     }
 
-    fn weight(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
+    fn importance(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
         match self.verdict {
             ProbeVerdict::Failed => 8,
             ProbeVerdict::Healthy | ProbeVerdict::Degraded => 4,
@@ -39,8 +39,8 @@ impl IncidentRecord for Probe {
     }
 }
 
-/// An alarm about the whole cluster, such as a spent fence budget, belongs to every incident that is in
-/// progress.
+/// Returns the role of an alarm record. An alarm about the whole cluster, such as an exhausted limit on
+/// fences, belongs to every incident that is in progress.
 fn role_of_alarm(
     subject: &AlarmSubject,
     finder: &IncidentFinder,
@@ -54,7 +54,7 @@ fn role_of_alarm(
 }
 
 impl IncidentRecord for Alarm {
-    const WEIGHT: u8 = 6;
+    const IMPORTANCE: u8 = 6;
 
     fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         role_of_alarm(

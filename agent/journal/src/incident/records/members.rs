@@ -15,15 +15,15 @@ impl IncidentRecord for Started {
             RecordRole::Unrelated
         } else if self.resumed {
             RecordRole::opens_transient(&record.line.incarnation)
-        } else if let Some(incarnation) = finder.unended_incarnation(record) {
+        } else if let Some(incarnation) = finder.incarnation_with_unexplained_end(record) {
             RecordRole::opens_lasting(&incarnation)
         } else {
-            // A new incarnation has started, and the end of the previous one is already explained.
+            // The host has started afresh, and earlier records already explain why it went down.
             RecordRole::ClosesIncident
         }
     }
 
-    fn weight(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
+    fn importance(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
         if self.resumed { 6 } else { 5 }
     }
 
@@ -49,7 +49,7 @@ impl IncidentRecord for Founded {
 }
 
 impl IncidentRecord for Admitted {
-    const WEIGHT: u8 = 5;
+    const IMPORTANCE: u8 = 5;
 
     fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         if finder.is_own_record(record) { RecordRole::ClosesIncident } else { RecordRole::Unrelated }
@@ -73,7 +73,7 @@ impl IncidentRecord for Electorate {
         }
     }
 
-    fn weight(&self, _: &TimedRecord, context: &ImportanceContext<'_>) -> u8 {
+    fn importance(&self, _: &TimedRecord, context: &ImportanceContext<'_>) -> u8 {
         if self.joined.iter().any(|member| member.host == context.facts.host) { 6 } else { 3 }
     }
 
@@ -90,7 +90,7 @@ impl IncidentRecord for Electorate {
 }
 
 impl IncidentRecord for Left {
-    const WEIGHT: u8 = 9;
+    const IMPORTANCE: u8 = 9;
 
     fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         if finder.is_own_record(record) {
@@ -102,7 +102,7 @@ impl IncidentRecord for Left {
 }
 
 impl IncidentRecord for Reboots {
-    const WEIGHT: u8 = MAX_IMPORTANCE;
+    const IMPORTANCE: u8 = MAX_IMPORTANCE;
 
     fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         if finder.is_own_record(record) {
@@ -114,7 +114,7 @@ impl IncidentRecord for Reboots {
 }
 
 impl IncidentRecord for Away {
-    const WEIGHT: u8 = 6;
+    const IMPORTANCE: u8 = 6;
 
     fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         if finder.is_own_record(record) {

@@ -12,7 +12,7 @@ impl IncidentRecord for Desired {
 }
 
 impl IncidentRecord for AdminChange {
-    const WEIGHT: u8 = 6;
+    const IMPORTANCE: u8 = 6;
 
     /// On hosts that did not receive the order, this record is the only evidence of a drain or maintenance.
     fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
@@ -34,14 +34,14 @@ impl IncidentRecord for Configuration {
 }
 
 impl IncidentRecord for Operator {
-    const WEIGHT: u8 = 8;
+    const IMPORTANCE: u8 = 8;
 
     fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         if !self.subject.includes_host(&finder.host, finder.site.as_deref()) {
             return RecordRole::Unrelated;
         }
-        // Every member records a drill's exemption just before the fault. The incident should begin with the
-        // fault.
+        // Every member records the order for a failover drill just before the fault is injected. Ignore that
+        // order, so that the incident begins with the fault itself.
         if matches!(
             self.order,
             Some(
@@ -73,7 +73,7 @@ impl IncidentRecord for Operator {
 }
 
 impl IncidentRecord for Job {
-    const WEIGHT: u8 = 6;
+    const IMPORTANCE: u8 = 6;
 
     fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         if self.fault_host.as_ref() == Some(&finder.host) {

@@ -13,7 +13,7 @@ use super::{IncidentRecord, TimedRecord};
 impl IncidentRecord for View {
     fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         if let Some(lost) = self.lost.iter().find(|lost| lost.incarnation.host == finder.host) {
-            finder.lost_by_hosts.insert(record.writer().to_owned());
+            finder.hosts_without_contact.insert(record.writer().to_owned());
             let was_silent = clamp_span_ms(lost.silent_ms) >= MIN_SILENCE_MS;
             if was_silent {
                 finder.note_silence(record.time_ms - clamp_span_ms(lost.silent_ms));
@@ -22,11 +22,12 @@ impl IncidentRecord for View {
             return RecordRole::opens(&lost.incarnation.life, severity, OpeningKind::Lasting);
         }
         if self.view.iter().any(|member| member.host == finder.host)
-            && finder.lost_by_hosts.remove(record.writer())
+            && finder.hosts_without_contact.remove(record.writer())
         {
             return RecordRole::ClosesIncident;
         }
-        // Outside its own incidents, the host's view changes are about other hosts.
+        // A change in the host's own view (the hosts it can reach) matters only while the host has an open
+        // incident. At other times, the change belongs to another host's incident.
         if finder.is_own_record(record) && finder.has_open_incident() {
             RecordRole::JoinsIncident
         } else {
@@ -34,7 +35,7 @@ impl IncidentRecord for View {
         }
     }
 
-    fn weight(&self, record: &TimedRecord, context: &ImportanceContext<'_>) -> u8 {
+    fn importance(&self, record: &TimedRecord, context: &ImportanceContext<'_>) -> u8 {
         let host = context.facts.host;
         let is_own_record = context.facts.is_own_record(record);
         if self.lost.iter().any(|lost| lost.incarnation.host == host) {
@@ -53,7 +54,7 @@ impl IncidentRecord for View {
         let others = self.view.iter().map(|member| member.host.as_str()).filter(|name| *name != writer);
         let others = format_list(others, "no other host");
         let lost = self.lost.iter().map(|lost| match clamp_span_ms(lost.silent_ms) {
-            // The host announced that it leaves, or other hosts reported it.
+            // The host did not time out: it announced its departure, or a peer reported it as lost.
             0..MIN_SILENCE_MS => lost.incarnation.to_string(),
             silent_ms => {
                 format!("{} (unreachable for {})", lost.incarnation, format_precise_duration(silent_ms))
@@ -73,14 +74,14 @@ impl IncidentRecord for Quorum {
         if finder.begins_quorum_outage {
             finder.note_silence(record.time_ms);
             RecordRole::opens_lasting(&record.line.incarnation)
-        } else if self.quorate && finder.is_own_record(record) && finder.lost_by_hosts.is_empty() {
+        } else if self.quorate && finder.is_own_record(record) && finder.hosts_without_contact.is_empty() {
             RecordRole::ClosesIncident
         } else {
             finder.joins_if_involved(record)
         }
     }
 
-    fn weight(&self, record: &TimedRecord, context: &ImportanceContext<'_>) -> u8 {
+    fn importance(&self, record: &TimedRecord, context: &ImportanceContext<'_>) -> u8 {
         let by_decider = context.is_by_fence_decider(record);
         match self.quorate {
             true if by_decider => 7,
@@ -98,7 +99,7 @@ impl IncidentRecord for Quorum {
 }
 
 impl IncidentRecord for Witness {
-    const WEIGHT: u8 = 5;
+    const IMPORTANCE: u8 = 5;
 
     fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         finder.joins_if_involved(record)
@@ -106,7 +107,7 @@ impl IncidentRecord for Witness {
 }
 
 impl IncidentRecord for SelfFenced {
-    const WEIGHT: u8 = 9;
+    const IMPORTANCE: u8 = 9;
 
     fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         if finder.is_own_record(record) {

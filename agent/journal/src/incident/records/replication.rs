@@ -6,7 +6,7 @@ use super::super::grouping::{IncidentFinder, RecordRole};
 use super::{IncidentRecord, TimedRecord};
 
 impl IncidentRecord for Replicas {
-    const WEIGHT: u8 = 7;
+    const IMPORTANCE: u8 = 7;
 
     fn role(&self, _: &TimedRecord, _: &mut IncidentFinder) -> RecordRole {
         RecordRole::JoinsIncident
@@ -14,7 +14,7 @@ impl IncidentRecord for Replicas {
 }
 
 impl IncidentRecord for DataLoss {
-    const WEIGHT: u8 = 10;
+    const IMPORTANCE: u8 = 10;
 
     fn role(&self, _: &TimedRecord, _: &mut IncidentFinder) -> RecordRole {
         RecordRole::JoinsIncident

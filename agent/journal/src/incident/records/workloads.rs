@@ -13,7 +13,7 @@ impl IncidentRecord for Placed {
         RecordRole::JoinsIncident
     }
 
-    fn weight(&self, _: &TimedRecord, context: &ImportanceContext<'_>) -> u8 {
+    fn importance(&self, _: &TimedRecord, context: &ImportanceContext<'_>) -> u8 {
         if context.is_shown_on_small_screen(&self.workload) { 4 } else { 1 }
     }
 
@@ -23,7 +23,7 @@ impl IncidentRecord for Placed {
 }
 
 impl IncidentRecord for Claimed {
-    const WEIGHT: u8 = 1;
+    const IMPORTANCE: u8 = 1;
 
     fn role(&self, _: &TimedRecord, _: &mut IncidentFinder) -> RecordRole {
         RecordRole::JoinsIncident
@@ -41,7 +41,7 @@ impl IncidentRecord for StartIntended {
         RecordRole::JoinsIncident
     }
 
-    fn weight(&self, _: &TimedRecord, context: &ImportanceContext<'_>) -> u8 {
+    fn importance(&self, _: &TimedRecord, context: &ImportanceContext<'_>) -> u8 {
         if context.is_shown_on_small_screen(&self.workload) { 4 } else { 1 }
     }
 
@@ -64,16 +64,16 @@ impl IncidentRecord for Workload {
         let has_stopped = !matches!(self.state, WorkloadState::Stopping | WorkloadState::Starting);
         let was_last =
             has_stopped && finder.stopping_workloads.remove(name) && finder.stopping_workloads.is_empty();
-        if was_last && finder.lost_by_hosts.is_empty() {
+        if was_last && finder.hosts_without_contact.is_empty() {
             RecordRole::ClosesIncident
         } else {
             RecordRole::JoinsIncident
         }
     }
 
-    /// Only the first few workloads to run again and the last one are important. A start before the host was
-    /// lost is not.
-    fn weight(&self, record: &TimedRecord, context: &ImportanceContext<'_>) -> u8 {
+    /// A running workload ranks high only if it is among the first few to recover, or is the last. A start
+    /// from before the host was lost ranks low.
+    fn importance(&self, record: &TimedRecord, context: &ImportanceContext<'_>) -> u8 {
         match self.state {
             WorkloadState::Running if record.time_ms < context.start_ms => 2,
             WorkloadState::Running if context.is_shown_on_small_screen(&self.workload) => 9,

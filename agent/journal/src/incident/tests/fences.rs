@@ -51,8 +51,8 @@ fn the_wait_for_a_lost_host_is_reported_whether_it_returns_or_not() {
 }
 
 #[test]
-fn an_order_that_takes_effect_after_the_host_was_back_is_a_fence() {
-    let left = || {
+fn a_power_off_that_completes_after_the_host_returned_counts_as_a_fence() {
+    let departed_journal = || {
         let ordered = with_b_silent().with_off_order(0, "b", "bmc-b").with_device_answer(
             10,
             "b",
@@ -73,10 +73,16 @@ fn an_order_that_takes_effect_after_the_host_was_back_is_a_fence() {
         )
     };
     let headline_end = "at 14:04:10: unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3); b was back 2.00 s later and left the cluster, because the command could not be recalled";
-    assert_headline(left(), "b", IncidentCause::Left, &format!("b was ordered off {headline_end}"));
-    let off = left().with_device_answer(5_000, "b", "bmc-b", DeviceCommand::Read, "reads off");
     assert_headline(
-        off,
+        departed_journal(),
+        "b",
+        IncidentCause::Left,
+        &format!("b was ordered off {headline_end}"),
+    );
+    let powered_off_journal =
+        departed_journal().with_device_answer(5_000, "b", "bmc-b", DeviceCommand::Read, "reads off");
+    assert_headline(
+        powered_off_journal,
         "b",
         IncidentCause::Fenced,
         &format!("b was fenced {headline_end}; confirmed off by bmc-b 7.00 s later"),
@@ -102,7 +108,7 @@ fn a_host_that_was_already_off_is_not_reported_as_fenced() {
 }
 
 #[test]
-fn a_failed_fence_is_reported_with_what_followed() {
+fn a_failed_fence_is_reported_with_its_eventual_outcome() {
     let reason = "no level could prove: bmc-b: no answer within 4000 ms";
     let failed = || {
         with_b_silent()
@@ -138,8 +144,9 @@ fn a_failed_fence_is_reported_with_what_followed() {
         "b",
         "operator root confirmed at 14:04:23 that b is off: burnt; checked: cords. No device confirmed it",
     );
-    let given_up = ("the fence of b goes no further", "it is back in the view");
-    let back = failed().with_view(1_000, &["a", "b", "c"]).with_withheld(0, given_up.0, given_up.1);
+    let abandoned_fence = ("the fence of b goes no further", "it is back in the view");
+    let back =
+        failed().with_view(1_000, &["a", "b", "c"]).with_withheld(0, abandoned_fence.0, abandoned_fence.1);
     assert_headline_starts_with(
         vec![back],
         "b",
@@ -303,7 +310,7 @@ fn a_journal_without_a_fence_decision_reports_the_host_as_lost() {
     );
 }
 
-/// A copied journal may contain any number.
+/// A journal that was copied from elsewhere is untrusted, and may contain any number.
 #[test]
 fn extreme_numbers_do_not_break_a_report() {
     let mut journal = with_b_silent()

@@ -8,18 +8,18 @@ fn subject(part: &str) -> AlarmSubject {
     AlarmSubject { host: Some("b".to_owned()), host_part: Some(part.to_owned()), ..AlarmSubject::default() }
 }
 
-fn raised(code: AlarmCode, part: &str) -> Event {
+fn alarm_raised(code: AlarmCode, part: &str) -> Event {
     record::Alarm { message: format!("{part} is bad. Repair it"), code: Some(code), subject: subject(part) }
         .into()
 }
 
-fn cleared(code: AlarmCode, part: &str) -> Event {
+fn alarm_cleared(code: AlarmCode, part: &str) -> Event {
     record::AlarmCleared { message: String::new(), code: Some(code), subject: subject(part) }.into()
 }
 
 /// Returns the headline's clause about the hardware of `b`. Host `b` records the events `before`, crashes,
 /// boots, and then records the events `after` at intervals of `delay_ms`.
-fn named_fault(before: Vec<Event>, delay_ms: u64, after: Vec<Event>) -> String {
+fn hardware_clause(before: Vec<Event>, delay_ms: u64, after: Vec<Event>) -> String {
     let mut journal_of_b = JournalBuilder::for_host("b").with_view(0, &["a", "b", "c"]);
     for event in before {
         journal_of_b = journal_of_b.with_event(1_000, event);
@@ -40,18 +40,28 @@ fn named_fault(before: Vec<Event>, delay_ms: u64, after: Vec<Event>) -> String {
 
 #[test]
 fn the_headline_of_a_crash_names_the_most_serious_fault() {
-    let supply = || raised(HostPartFaulty, "PS2");
-    let logged = || raised(HostFailing, "event-12.1");
-    let warned = || raised(HostPartFaulty, "event-12.0");
+    let power_supply_fault = || alarm_raised(HostPartFaulty, "PS2");
+    let logged_failure = || alarm_raised(HostFailing, "event-12.1");
+    let logged_warning = || alarm_raised(HostPartFaulty, "event-12.0");
     for (before, delay_ms, after, expected) in [
-        (vec![supply()], 0, vec![], "; before that, b had reported: PS2 is bad"),
-        (vec![supply()], 5_000, vec![logged()], "; after its boot, b reported: event-12.1 is bad"),
-        (vec![logged()], 5_000, vec![logged(), warned()], "; before that, b had reported: event-12.1 is bad"),
-        (vec![supply(), cleared(HostPartFaulty, "PS2")], 0, vec![], ""),
-        (vec![raised(HostPartFaulty, "/srv")], 0, vec![], ""),
-        (vec![], 5_000, vec![supply()], ""),
-        (vec![], 3_600_000, vec![logged()], ""),
+        (vec![power_supply_fault()], 0, vec![], "; before that, b had reported: PS2 is bad"),
+        (
+            vec![power_supply_fault()],
+            5_000,
+            vec![logged_failure()],
+            "; after its boot, b reported: event-12.1 is bad",
+        ),
+        (
+            vec![logged_failure()],
+            5_000,
+            vec![logged_failure(), logged_warning()],
+            "; before that, b had reported: event-12.1 is bad",
+        ),
+        (vec![power_supply_fault(), alarm_cleared(HostPartFaulty, "PS2")], 0, vec![], ""),
+        (vec![alarm_raised(HostPartFaulty, "/srv")], 0, vec![], ""),
+        (vec![], 5_000, vec![power_supply_fault()], ""),
+        (vec![], 3_600_000, vec![logged_failure()], ""),
     ] {
-        assert_eq!(named_fault(before, delay_ms, after), expected);
+        assert_eq!(hardware_clause(before, delay_ms, after), expected);
     }
 }

@@ -13,7 +13,8 @@ fn incidents(journal: JournalBuilder) -> (IncidentReport, Vec<IncidentReport>) {
     (report_for_host(&records, "b", &names), all)
 }
 
-/// Appends records in which `b` is lost, the fence budget prevents the power-off, and `b` comes back.
+/// Appends records in which `b` is lost, the limit on the number of fences prevents the power-off, and `b`
+/// comes back.
 fn with_abandoned_fence(journal: JournalBuilder) -> JournalBuilder {
     lose_b(journal)
         .with_device_answer(80, "b", "bmc-b", DeviceCommand::Read, "reads on")
@@ -22,7 +23,7 @@ fn with_abandoned_fence(journal: JournalBuilder) -> JournalBuilder {
         .with_withheld(1, "the fence of b goes no further", "it is back in the view")
 }
 
-fn fenced(journal: JournalBuilder) -> JournalBuilder {
+fn with_b_fenced(journal: JournalBuilder) -> JournalBuilder {
     lose_b(journal)
         .with_off_order(30, "b", "bmc-b")
         .with_proof(600, "b", "power_off", OFF_EVIDENCE)
@@ -35,9 +36,9 @@ fn an_abandoned_fence_and_a_later_one_are_two_incidents() {
     let wait = |journal: JournalBuilder| journal.with_quorum(eleven_minutes_ms, true, &["a", "c"], "2 of 3");
     let mismatch_alarm = "b runs with another configuration: reload it there or here";
     for journal in [
-        fenced(wait(with_abandoned_fence(three_host_journal()))),
+        with_b_fenced(wait(with_abandoned_fence(three_host_journal()))),
         // An alarm about the host does not keep the first incident open either.
-        fenced(wait(with_abandoned_fence(three_host_journal()).with_alarm(20_000, mismatch_alarm))),
+        with_b_fenced(wait(with_abandoned_fence(three_host_journal()).with_alarm(20_000, mismatch_alarm))),
     ] {
         for journal in [journal.entries.clone(), journal.with_codes().entries] {
             let (last, all) = incidents(JournalBuilder { entries: journal, ..three_host_journal() });
@@ -74,7 +75,7 @@ fn a_pulled_cable_and_a_crash_in_the_same_minute_are_two_incidents() {
 }
 
 #[test]
-fn a_pulled_cable_is_an_incident_only_of_the_side_without_a_quorum() {
+fn a_partition_is_an_incident_only_for_hosts_without_a_quorum() {
     for (a_is_quorate, expected) in [(true, vec!["b"]), (false, vec!["a", "b"])] {
         let a = three_host_journal().with_lost_host(60_000, "b", 1_020, &["a", "c"]).with_quorum(
             10,
@@ -126,17 +127,17 @@ fn operator_actions_after_a_failover_are_not_part_of_it() {
             .with_workload_state(50, name, WorkloadState::Stopped, "")
             .with_running(2_000, name)
     };
-    let failover = || fenced(three_host_journal().with_running(0, "files"));
-    let (alone, _) = incidents(failover());
+    let failover = || with_b_fenced(three_host_journal().with_running(0, "files"));
+    let (failover_only, _) = incidents(failover());
     let (last, _) = incidents(restarts(restarts(failover(), "files"), "db"));
     assert_eq!(last.new_host_by_workload, [("db".to_owned(), Some("a".to_owned()))].into());
-    assert_eq!((last.headline, last.record_indices), (alone.headline, alone.record_indices));
+    assert_eq!((last.headline, last.record_indices), (failover_only.headline, failover_only.record_indices));
 }
 
-/// An operator fences the host twice without the agents, and the device gives no proof either time.
+/// An operator tries twice to fence the host, with no automatic retry. The device confirms neither attempt.
 #[test]
 fn a_failed_fence_without_a_retry_ends_the_incident() {
-    let by_hand = |journal: JournalBuilder, after_ms| {
+    let with_failed_manual_fence = |journal: JournalBuilder, after_ms| {
         let device_answers = "bmc-b: no answer within 4000 ms".to_owned();
         let victim = named_incarnation("b");
         let reason = device_answers.clone();
@@ -145,12 +146,15 @@ fn a_failed_fence_without_a_retry_ends_the_incident() {
             record::FenceFailed { victim, reason, retry_in_ms: 0, reason_code: None, device_answers },
         )
     };
-    let (_, all) = incidents(by_hand(by_hand(JournalBuilder::for_host("a"), 0), 3_600_000));
+    let (_, all) = incidents(with_failed_manual_fence(
+        with_failed_manual_fence(JournalBuilder::for_host("a"), 0),
+        3_600_000,
+    ));
     assert_eq!(all.len(), 2);
 }
 
 #[test]
-fn times_count_from_the_loss_and_not_from_an_alarm_before() {
+fn times_are_measured_from_the_loss_and_not_from_an_earlier_alarm() {
     let mismatch_alarm = "b runs with another configuration: reload it there or here";
     let journal = three_host_journal()
         .with_alarm(9_000, mismatch_alarm)
@@ -177,7 +181,7 @@ fn an_alarm_from_before_the_incident_can_explain_it() {
 }
 
 #[test]
-fn a_workload_that_ran_elsewhere_has_not_moved() {
+fn only_workloads_of_the_lost_host_are_reported_as_moved() {
     let placed = |workload: &str, host: &str| {
         Event::Placed(record::Placed {
             workload: NamedWorkload { id: WorkloadId(2), name: workload.to_owned() },
@@ -204,7 +208,7 @@ fn a_workload_that_ran_elsewhere_has_not_moved() {
 }
 
 #[test]
-fn a_quarantine_lasts_until_an_operator_ends_it_however_late() {
+fn the_end_of_a_quarantine_is_reported_even_long_after_the_incident() {
     let quarantined = || {
         let reason = "it is quarantined: it was fenced too often";
         with_b_silent().with_proof(240, "b", "power_off", OFF_EVIDENCE).with_withheld(
@@ -220,7 +224,7 @@ fn a_quarantine_lasts_until_an_operator_ends_it_however_late() {
 }
 
 #[test]
-fn each_incarnation_has_its_own_incident_which_a_record_number_finds() {
+fn a_record_number_selects_the_incident_of_the_right_incarnation() {
     let mut journal = with_b_silent().with_proof(9, "b", "power_off", OFF_EVIDENCE);
     let first = journal.entries.len() as u64;
     let second_incarnation = NamedIncarnation { host: "b".to_owned(), life: "2".repeat(16) };
@@ -259,7 +263,7 @@ fn each_incarnation_has_its_own_incident_which_a_record_number_finds() {
 #[test]
 fn rewording_records_does_not_change_the_analysis() {
     let journals: [fn() -> JournalBuilder; 9] = [
-        || fenced(with_abandoned_fence(three_host_journal())),
+        || with_b_fenced(with_abandoned_fence(three_host_journal())),
         || with_b_silent().with_proof(9, "b", "power_off", &format!("{OFF_EVIDENCE} (it was off before)")),
         || with_b_silent().with_proof(9, "b", "left", "its own word"),
         || with_b_silent().with_proof(9, "b", "operator", "operator root states: burnt"),
@@ -353,7 +357,7 @@ fn a_workload_evacuated_before_its_host_left_counts_as_moved() {
 }
 
 #[test]
-fn the_hosts_that_a_fenced_host_had_lost_have_no_incident() {
+fn a_peer_lost_only_by_the_fenced_host_gets_no_incident() {
     let hosts = |journal_of_a: JournalBuilder| {
         let journal_of_b = JournalBuilder::for_host("b").with_view(0, &["a", "b", "c"]).with_lost_host(
             60_005,
@@ -368,6 +372,6 @@ fn the_hosts_that_a_fenced_host_had_lost_have_no_incident() {
         );
         all.into_iter().map(|report| report.host).collect::<Vec<_>>()
     };
-    assert_eq!(hosts(fenced(three_host_journal())), ["b"]);
+    assert_eq!(hosts(with_b_fenced(three_host_journal())), ["b"]);
     assert_eq!(hosts(three_host_journal()), ["a"]);
 }

@@ -61,11 +61,15 @@ fn device_answers_and_proof_evidence_are_parsed() {
         devices: names.iter().map(|name| (*name).to_owned()).collect(),
         was_already_off: was_off,
     };
-    let two =
+    let two_device_evidence =
         "bmc-b acknowledged the off and then read off, port-b said that it is off already and then read off";
     for (proof, evidence, expected) in [
         ("power_off", OFF_EVIDENCE, devices(&["bmc-b"], false)),
-        ("power_off", &format!("{two} (it was off before)"), devices(&["bmc-b", "port-b"], true)),
+        (
+            "power_off",
+            &format!("{two_device_evidence} (it was off before)"),
+            devices(&["bmc-b", "port-b"], true),
+        ),
         ("left", "its own word", ProofBasis::Left { failed_probes: Vec::new() }),
         (
             "left",

@@ -79,8 +79,8 @@ fn a_failed_probe_is_reported_as_the_cause_of_the_hosts_reaction() {
         headline,
         "nothing happened to a, but its probe gateway has been failing since 14:04:10: no answer"
     );
-    let again = unhealthy().with_event(2_500, probe(ProbeVerdict::Healthy, ""));
-    let headline = merged_report(vec![again], "a").headline;
+    let recovered = unhealthy().with_event(2_500, probe(ProbeVerdict::Healthy, ""));
+    let headline = merged_report(vec![recovered], "a").headline;
     assert_eq!(
         headline,
         "nothing happened to a, but its probe gateway failed at 14:04:10 for 2.50 s: no answer"
@@ -151,7 +151,7 @@ fn an_agent_restart_takes_precedence_over_a_brief_probe_failure() {
 }
 
 #[test]
-fn a_new_incarnation_reveals_an_unrecorded_end() {
+fn a_reboot_is_unexplained_unless_the_host_recorded_its_departure() {
     let started = Event::Started(record::Started {
         incarnation: NamedIncarnation { host: "a".to_owned(), life: "2".repeat(16) },
         resumed: false,
@@ -180,12 +180,10 @@ fn minor_incidents_are_reported_only_if_nothing_serious_happened() {
         IncidentCause::OrderRefused,
         "b was NOT touched: operator root asked at 14:03:15 to fence b (typo), refused: it is not counted",
     );
-    let both = with_b_silent().with_proof(9, "b", "power_off", OFF_EVIDENCE).with_operator_order(
-        90_000,
-        "fence b (typo)",
-        refused,
-    );
-    assert_eq!(merged_report(vec![both], "b").cause, IncidentCause::Fenced);
+    let fence_then_refusal = with_b_silent()
+        .with_proof(9, "b", "power_off", OFF_EVIDENCE)
+        .with_operator_order(90_000, "fence b (typo)", refused);
+    assert_eq!(merged_report(vec![fence_then_refusal], "b").cause, IncidentCause::Fenced);
     let alarm_only = three_host_journal().with_alarm(9, "the fence path bmc-b does not work: login refused");
     let devices = [("bmc-b".to_owned(), "b".to_owned())].into();
     let names =

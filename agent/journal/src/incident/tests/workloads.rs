@@ -26,8 +26,8 @@ impl JournalBuilder {
         self
     }
 
-    /// The coordinator chooses a host.
-    fn places_db_on(self, host: &str) -> Self {
+    /// Appends the record in which the coordinator assigns `db` to `host`.
+    fn with_db_placed_on(self, host: &str) -> Self {
         self.with_event(
             1,
             record::Placed {
@@ -38,7 +38,7 @@ impl JournalBuilder {
         )
     }
 
-    fn starts(self) -> Self {
+    fn with_db_starting(self) -> Self {
         let intended =
             record::StartIntended { workload: named_workload("db"), safety_evidence: String::new() };
         let claimed =
@@ -46,20 +46,20 @@ impl JournalBuilder {
         claimed.with_event(1, db_event(WorkloadState::Starting, "", None))
     }
 
-    fn runs_db(self) -> Self {
-        self.starts().with_event(89, db_event(WorkloadState::Running, "", None))
+    fn with_db_running(self) -> Self {
+        self.with_db_starting().with_event(89, db_event(WorkloadState::Running, "", None))
     }
 
-    fn stops(self, reason: WorkloadChangeReason) -> Self {
+    fn with_db_stopped_for(self, reason: WorkloadChangeReason) -> Self {
         let detail = reason.to_string();
-        self.with_event(0, db_event(WorkloadState::Stopping, &detail, Some(reason))).stopped()
+        self.with_event(0, db_event(WorkloadState::Stopping, &detail, Some(reason))).with_db_stopped()
     }
 
-    fn stopped(self) -> Self {
+    fn with_db_stopped(self) -> Self {
         self.with_event(50, db_event(WorkloadState::Stopped, "", None))
     }
 
-    fn failed(self, after_ms: u64, reason_text: &str, count: u32) -> Self {
+    fn with_db_failure(self, after_ms: u64, reason_text: &str, count: u32) -> Self {
         let reason = WorkloadChangeReason::Failed { count };
         self.with_event(
             after_ms,
@@ -114,13 +114,13 @@ impl JournalBuilder {
 }
 
 /// The journal of `a`, which is the coordinator and has been running `db` for a while.
-fn on_a() -> JournalBuilder {
-    three_host_journal().places_db_on("a").runs_db().at(100_000)
+fn journal_of_a() -> JournalBuilder {
+    three_host_journal().with_db_placed_on("a").with_db_running().at(100_000)
 }
 
-/// The journal of `b`, which starts `db` a moment after the end of [`on_a`].
-fn on_b() -> JournalBuilder {
-    JournalBuilder::for_host("b").at(100_060).runs_db()
+/// The journal of `b`, which starts `db` a moment after the end of [`journal_of_a`].
+fn journal_of_b() -> JournalBuilder {
+    JournalBuilder::for_host("b").at(100_060).with_db_running()
 }
 
 fn db_headline(journals: Vec<JournalBuilder>, names: &ClusterNames) -> String {
@@ -142,40 +142,44 @@ fn an_operators_order_is_reported_with_its_reason() {
         ordered_by: "root (process 9)".to_owned(),
         target_host: Some("b".to_owned()),
     };
-    let moves = || {
-        on_a()
-            .stops(moved())
+    let moved_journal = || {
+        journal_of_a()
+            .with_db_stopped_for(moved())
             .with_granted_order(OrderKind::Move, "move db to b (patches)", db_subject(None))
-            .places_db_on("b")
+            .with_db_placed_on("b")
     };
-    let asked_stop = "stop db (upgrade)";
-    let asked_start = "start db (upgraded)";
+    let stop_description = "stop db (upgrade)";
+    let start_description = "start db (upgraded)";
     let c = || {
         JournalBuilder::for_host("c").at(100_000).with_desired_state(1, &["db"], "operator root (process 9)")
     };
-    let c = || c().with_granted_order(OrderKind::Stop, asked_stop, db_subject(None));
-    let stopped = || on_a().with_desired_state(1, &["db"], "host c").stops(WorkloadChangeReason::Stopped);
-    let again = |journal: JournalBuilder, ordered_by: &str| {
+    let c = || c().with_granted_order(OrderKind::Stop, stop_description, db_subject(None));
+    let stopped = || {
+        journal_of_a()
+            .with_desired_state(1, &["db"], "host c")
+            .with_db_stopped_for(WorkloadChangeReason::Stopped)
+    };
+    let with_stop_lifted = |journal: JournalBuilder, ordered_by: &str| {
         journal.at(200_000).with_desired_state(2, &[], ordered_by)
     };
-    let c_again = || {
-        again(c(), "operator root (process 9)").with_granted_order(
+    let c_after_restart = || {
+        with_stop_lifted(c(), "operator root (process 9)").with_granted_order(
             OrderKind::Start,
-            asked_start,
+            start_description,
             db_subject(None),
         )
     };
     assert_db_headlines(vec![
         (
-            vec![moves(), on_b()],
+            vec![moved_journal(), journal_of_b()],
             "db moved from a to b at 14:04:40, because operator root asked: move db to b (patches); db runs on b, 160 ms later",
         ),
         (
-            vec![moves()],
+            vec![moved_journal()],
             "db moved from a to b at 14:04:40, because operator root asked: move db to b (patches); b was chosen to run db, and the audit log of b shows whether it does",
         ),
         (
-            vec![on_b()],
+            vec![journal_of_b()],
             "db was started on b at 14:04:40. The audit log of the host where it ran before shows why; db runs on b, 99 ms later",
         ),
         (
@@ -187,11 +191,14 @@ fn an_operators_order_is_reported_with_its_reason() {
             "db was stopped on a at 14:04:40, because an operator stopped it, as host c reports; db stays stopped until you run `palisade workload start db`",
         ),
         (
-            vec![again(stopped(), "host c").places_db_on("a").runs_db(), c_again()],
+            vec![
+                with_stop_lifted(stopped(), "host c").with_db_placed_on("a").with_db_running(),
+                c_after_restart(),
+            ],
             "db was started on a at 14:06:20, because operator root asked: start db (upgraded); db runs on a, 101 ms later",
         ),
         (
-            vec![c_again()],
+            vec![c_after_restart()],
             "db was to start at 14:06:20, because operator root asked: start db (upgraded); the audit logs of the other hosts show where db runs now",
         ),
     ]);
@@ -205,39 +212,48 @@ fn an_evacuation_is_reported_with_its_reason() {
         drained: false,
     };
     let drained = || {
-        on_a()
+        journal_of_a()
             .with_admin_change(&["a"], &[], "host c")
-            .stops(evacuated("an operator drains this host"))
-            .places_db_on("b")
+            .with_db_stopped_for(evacuated("an operator drains this host"))
+            .with_db_placed_on("b")
     };
     let c = |order, description: &str| {
         JournalBuilder::for_host("c").at(100_000).with_granted_order(order, description, host("a"))
     };
     let left = || {
-        on_a()
+        journal_of_a()
             .with_admin_change(&[], &["a"], "host c")
             .with_event(0, record::Left { reason: "maintenance".to_owned() })
     };
-    let left = || left().stops(WorkloadChangeReason::HostLeaves);
+    let left = || left().with_db_stopped_for(WorkloadChangeReason::HostLeaves);
     assert_db_headlines(vec![
         (
-            vec![drained(), on_b(), c(OrderKind::Drain, "drain a (a new disk)")],
+            vec![drained(), journal_of_b(), c(OrderKind::Drain, "drain a (a new disk)")],
             "db moved from a to b at 14:04:40, because operator root asked: drain a (a new disk); db runs on b, 160 ms later",
         ),
         (
-            vec![drained(), on_b()],
+            vec![drained(), journal_of_b()],
             "db moved from a to b at 14:04:40, because an operator drains a; host c reports the operator's command; db runs on b, 160 ms later",
         ),
         (
-            vec![left(), on_b(), c(OrderKind::MaintenanceOn, "maintenance of a for 1 h (a new board)")],
+            vec![
+                left(),
+                journal_of_b(),
+                c(OrderKind::MaintenanceOn, "maintenance of a for 1 h (a new board)"),
+            ],
             "db moved from a to b at 14:04:40, because operator root asked: maintenance of a for 1 h (a new board); db runs on b, 160 ms later",
         ),
         (
-            vec![left(), on_b()],
+            vec![left(), journal_of_b()],
             "db moved from a to b at 14:04:40, because a left the cluster (maintenance); host c reports the operator's command; db runs on b, 160 ms later",
         ),
         (
-            vec![on_a().stops(evacuated("room has failed: /srv is 99 % full")).places_db_on("b"), on_b()],
+            vec![
+                journal_of_a()
+                    .with_db_stopped_for(evacuated("room has failed: /srv is 99 % full"))
+                    .with_db_placed_on("b"),
+                journal_of_b(),
+            ],
             "db moved from a to b at 14:04:40, because a has a problem (room has failed: /srv is 99 % full); db runs on b, 160 ms later",
         ),
     ]);
@@ -248,7 +264,7 @@ fn an_evacuation_is_reported_with_its_reason() {
 fn a_drained_or_absent_host_is_reported_as_such() {
     let host = |name: &str| AlarmSubject { host: Some(name.to_owned()), ..AlarmSubject::default() };
     let drained = |journal: JournalBuilder| journal.at(100_000).with_admin_change(&["b"], &[], "host c");
-    let drain = drained(JournalBuilder::for_host("b")).stops(WorkloadChangeReason::Evacuated {
+    let drain = drained(JournalBuilder::for_host("b")).with_db_stopped_for(WorkloadChangeReason::Evacuated {
         reason: "an operator drains this host".to_owned(),
         drained: true,
     });
@@ -285,16 +301,20 @@ fn a_drained_or_absent_host_is_reported_as_such() {
 
 #[test]
 fn a_failed_workload_is_reported_with_the_fault_and_the_recovery() {
-    let answers =
+    let running_event =
         |reason: WorkloadChangeReason| db_event(WorkloadState::Running, &reason.to_string(), Some(reason));
-    let crashed = || on_a().failed(0, "part 1 (command) has stopped", 1).runs_db();
-    let hung = on_a().failed(0, "the http check failed: no answer within 400 ms", 1).starts();
+    let crashed = || journal_of_a().with_db_failure(0, "part 1 (command) has stopped", 1).with_db_running();
+    let hung = journal_of_a()
+        .with_db_failure(0, "the http check failed: no answer within 400 ms", 1)
+        .with_db_starting();
     let hung = hung
-        .with_event(900, answers(WorkloadChangeReason::ChecksPending))
-        .with_event(40, answers(WorkloadChangeReason::ChecksPass));
-    let thrice =
-        crashed().failed(2_000, "part 1 (command) has stopped", 2).starts().failed(7, "exit status 1", 3);
-    let thrice = thrice.with_coded_alarm(
+        .with_event(900, running_event(WorkloadChangeReason::ChecksPending))
+        .with_event(40, running_event(WorkloadChangeReason::ChecksPass));
+    let failed_three_times = crashed()
+        .with_db_failure(2_000, "part 1 (command) has stopped", 2)
+        .with_db_starting()
+        .with_db_failure(7, "exit status 1", 3);
+    let failed_three_times = failed_three_times.with_coded_alarm(
         0,
         AlarmCode::WorkloadFailed,
         "workload db failed 3 times on a",
@@ -310,7 +330,10 @@ fn a_failed_workload_is_reported_with_the_fault_and_the_recovery() {
             "db failed on a at 14:04:40: the http check failed: no answer within 400 ms; db runs on a again, 951 ms later",
         ),
         (
-            vec![thrice.places_db_on("b"), JournalBuilder::for_host("b").at(103_000).runs_db()],
+            vec![
+                failed_three_times.with_db_placed_on("b"),
+                JournalBuilder::for_host("b").at(103_000).with_db_running(),
+            ],
             "db failed 3 times on a, the last time at 14:04:42: exit status 1; db runs on b, 982 ms later",
         ),
     ]);
@@ -318,7 +341,7 @@ fn a_failed_workload_is_reported_with_the_fault_and_the_recovery() {
 
 #[test]
 fn a_waiting_workload_is_reported_with_what_it_waits_for() {
-    let nowhere = |journal: JournalBuilder, reason_text: &str| {
+    let with_runs_nowhere_alarm = |journal: JournalBuilder, reason_text: &str| {
         journal.with_coded_alarm(
             9_000,
             AlarmCode::RunsNowhere,
@@ -328,7 +351,7 @@ fn a_waiting_workload_is_reported_with_what_it_waits_for() {
     };
     let lost = || {
         lose_b(three_host_journal())
-            .places_db_on("a")
+            .with_db_placed_on("a")
             .with_event(0, record::Claimed { workload: named_workload("db") })
     };
     let budget =
@@ -344,33 +367,36 @@ fn a_waiting_workload_is_reported_with_what_it_waits_for() {
         "storage san has failed on a: not mounted",
         san,
     );
-    let held = "workload db is not started: two workloads have its address";
+    let held_back_message = "workload db is not started: two workloads have its address";
     assert_db_headlines(vec![
         (
-            vec![nowhere(
+            vec![with_runs_nowhere_alarm(
                 lost().with_fence_failure(4_000, "b", "no level could prove: bmc-b: no answer"),
                 "b is not confirmed off",
             )],
             "since 14:04:23, workload db runs nowhere: b is not confirmed off. b was NOT fenced: no fence device confirmed the fence (bmc-b: no answer); unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3) at 14:04:10",
         ),
         (
-            vec![nowhere(budget, "b is not confirmed off")],
+            vec![with_runs_nowhere_alarm(budget, "b is not confirmed off")],
             "since 14:04:19, workload db runs nowhere: b is not confirmed off. b was NOT fenced: the fence budget is spent and bmc-b reads on; unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3) at 14:04:10",
         ),
         (
-            vec![nowhere(three_host_journal(), "it waits for workload dns, which is not running")],
+            vec![with_runs_nowhere_alarm(
+                three_host_journal(),
+                "it waits for workload dns, which is not running",
+            )],
             "since 14:03:19, workload db runs nowhere: it waits for workload dns, which is not running",
         ),
         (
-            vec![nowhere(storage, "none of its hosts can run it now")],
+            vec![with_runs_nowhere_alarm(storage, "none of its hosts can run it now")],
             "since 14:03:19, workload db runs nowhere: none of its hosts can run it now. storage san has failed on a: not mounted",
         ),
         (
-            vec![nowhere(
+            vec![with_runs_nowhere_alarm(
                 three_host_journal().with_coded_alarm(
                     0,
                     AlarmCode::WorkloadHeldBack,
-                    held,
+                    held_back_message,
                     db_subject(Some("a")),
                 ),
                 "none can run it",
@@ -382,17 +408,18 @@ fn a_waiting_workload_is_reported_with_what_it_waits_for() {
 
 #[test]
 fn a_workload_on_a_lost_host_is_reported_with_that_hosts_incident() {
-    let fenced = lose_b(three_host_journal().places_db_on("b"))
-        .places_db_on("a")
+    let fenced = lose_b(three_host_journal().with_db_placed_on("b"))
+        .with_db_placed_on("a")
         .with_proof(600, "b", "power_off", OFF_EVIDENCE)
-        .runs_db();
+        .with_db_running();
     let killed = JournalBuilder::for_host("b")
-        .runs_db()
+        .with_db_running()
         .with_lost_host(60_000, "a", 1_020, &["b"])
         .with_quorum(0, false, &["b"], "1 of 3");
-    let killed =
-        killed.with_event(3_000, record::SelfFenced { reason: "no quorum for 3 s".to_owned() }).stopped();
-    let rebooted = on_a().in_incarnation(&"2".repeat(16));
+    let killed = killed
+        .with_event(3_000, record::SelfFenced { reason: "no quorum for 3 s".to_owned() })
+        .with_db_stopped();
+    let rebooted = journal_of_a().in_incarnation(&"2".repeat(16));
     let started = record::Started {
         incarnation: NamedIncarnation { host: "a".to_owned(), life: "2".repeat(16) },
         resumed: false,
@@ -418,22 +445,22 @@ fn a_live_migration_is_reported_as_such() {
     let reason =
         WorkloadChangeReason::Moved { ordered_by: "root".to_owned(), target_host: Some("b".to_owned()) };
     let detail = format!("{reason}: the workload is migrated to b");
-    let begun = || {
+    let migration_begun = || {
         let stopping = db_event(WorkloadState::Stopping, &detail, Some(reason.clone()));
-        on_a().with_event(0, stopping).with_granted_order(
+        journal_of_a().with_event(0, stopping).with_granted_order(
             OrderKind::Move,
             "move db to b (patches)",
             db_subject(None),
         )
     };
-    let from = begun().with_event(9_000, db_event(WorkloadState::Stopped, "", None));
-    let stayed = begun().with_event(
+    let from = migration_begun().with_event(9_000, db_event(WorkloadState::Stopped, "", None));
+    let stayed = migration_begun().with_event(
         400,
         db_event(WorkloadState::Running, "unsafe", Some(WorkloadChangeReason::MigrationFailedStillRunning)),
     );
     let arrived = db_event(WorkloadState::Running, "found running", Some(WorkloadChangeReason::FoundRunning));
     // The source host notices a moment later that the workload is gone.
-    let lost = on_a().failed(200, "the workload stopped by itself", 1);
+    let lost = journal_of_a().with_db_failure(200, "the workload stopped by itself", 1);
     assert_db_headlines(vec![
         (
             vec![from, JournalBuilder::for_host("b").at(108_990).with_event(0, arrived.clone())],
@@ -453,7 +480,8 @@ fn a_live_migration_is_reported_as_such() {
 /// Neither an unrelated alarm nor a refused order hides an earlier failure.
 #[test]
 fn minor_events_do_not_hide_a_serious_change() {
-    let crashed = || on_a().failed(0, "part 1 (command) has stopped", 1).runs_db().at(900_000);
+    let crashed =
+        || journal_of_a().with_db_failure(0, "part 1 (command) has stopped", 1).with_db_running().at(900_000);
     let refused = record::Operator {
         ordered_by: "root".to_owned(),
         order_description: "move db (typo)".to_owned(),
@@ -488,16 +516,19 @@ fn a_stale_replica_is_reported_with_the_time_it_fell_behind() {
         primary: "a".to_owned(),
         in_sync_hosts: in_sync_hosts.iter().map(|host| (*host).to_owned()).collect(),
     };
-    let out_of_sync =
-        || on_a().at(200_000).with_event(0, replica_change(ReplicaChange::RemovedFromSyncSet, "b", &["a"]));
-    // b records the same a little earlier.
-    let journal_of_b = JournalBuilder::for_host("b")
+    let out_of_sync = || {
+        journal_of_a()
+            .at(200_000)
+            .with_event(0, replica_change(ReplicaChange::RemovedFromSyncSet, "b", &["a"]))
+    };
+    // Host b records the same change slightly earlier.
+    let replica_journal = JournalBuilder::for_host("b")
         .at(199_990)
         .with_event(0, replica_change(ReplicaChange::RemovedFromSyncSet, "b", &["a"]));
     let started = "db was started on a at 14:03:10. The audit log of the host where it ran before shows why; db runs on a, 100 ms later";
     let out_of_sync_sentence = "The replica on b lacks all writes since 14:06:19, when a went on without it";
     assert_db_headlines(vec![
-        (vec![out_of_sync(), journal_of_b], &format!("{started}. {out_of_sync_sentence}")),
+        (vec![out_of_sync(), replica_journal], &format!("{started}. {out_of_sync_sentence}")),
         (
             vec![
                 out_of_sync().with_event(5_000, replica_change(ReplicaChange::BackInSync, "b", &["a", "b"])),

@@ -46,11 +46,11 @@ pub(in super::super) fn lost_site(alarm: &TypedRecord<'_, Alarm>) -> String {
 /// Joins the headlines of a site's hosts.
 pub(in super::super) fn site_summary(
     name: &str,
-    lost: Option<&TypedRecord<'_, Alarm>>,
-    hosts: &[String],
+    lost_site_alarm: Option<&TypedRecord<'_, Alarm>>,
+    host_headlines: &[String],
 ) -> String {
-    let statement = lost.map_or_else(|| format!("at site {name}"), lost_site);
-    format!("{statement}: {}", hosts.join(". "))
+    let statement = lost_site_alarm.map_or_else(|| format!("at site {name}"), lost_site);
+    format!("{statement}: {}", host_headlines.join(". "))
 }
 
 /// What became of a host that was to be fenced.
@@ -97,12 +97,20 @@ pub(in super::super) fn returned_before_power_off(host: &str, delay_ms: i64) -> 
 }
 
 /// Says which devices confirmed the power-off, and when. `failed` comes from [`after_failures`].
-pub(in super::super) fn confirmed_off(devices: &[String], delay_ms: i64, failed: Option<String>) -> String {
-    let failed = failed.map_or_else(String::new, |failed| format!(" ({failed})"));
-    format!("confirmed off by {} {} later{failed}", devices.join(" and "), format_precise_duration(delay_ms))
+pub(in super::super) fn confirmed_off(
+    devices: &[String],
+    delay_ms: i64,
+    failures_text: Option<String>,
+) -> String {
+    let failures_text = failures_text.map_or_else(String::new, |failures_text| format!(" ({failures_text})"));
+    format!(
+        "confirmed off by {} {} later{failures_text}",
+        devices.join(" and "),
+        format_precise_duration(delay_ms)
+    )
 }
 
-/// For example, `after 2 failed attempts: bmc-b: no answer within 4000 ms`.
+/// Describes the failed attempts, for example `after 2 failed attempts: bmc-b: no answer within 4000 ms`.
 pub(in super::super) fn after_failures(count: usize, last: &FenceFailed) -> String {
     let attempts = if count == 1 { "attempt" } else { "attempts" };
     format!("after {count} failed {attempts}: {}", answers_or_failure(last))
@@ -143,7 +151,7 @@ pub(in super::super) fn isolated_before(isolation: &TypedRecord<'_, Isolated>) -
     format!("{} before", isolated(isolation))
 }
 
-pub(in super::super) fn may_still_run() -> String {
+pub(in super::super) fn may_still_be_running() -> String {
     "the host is not confirmed off, and may still be running".to_owned()
 }
 
@@ -156,7 +164,8 @@ pub(in super::super) fn waited_for_return(writer: &str, ms: i64) -> String {
     format!("{writer} had first waited {} for the host to return", format_precise_duration(ms))
 }
 
-/// A host that was fenced too often stays off until an operator unfences it.
+/// Says that the host was quarantined. A host that was fenced too often stays off until an operator unfences
+/// it.
 pub(in super::super) fn quarantined(unfence_order: Option<&TypedRecord<'_, Operator>>) -> String {
     match unfence_order {
         Some(order) => format!(
@@ -180,12 +189,12 @@ pub(in super::super) fn workload_recovery(
         return None;
     }
     let last_start_ms = moved.iter().filter_map(|moved| moved.running_since_ms).max();
-    let more = moved.len().saturating_sub(NAMED_WORKLOADS_MAX);
+    let unlisted_count = moved.len().saturating_sub(NAMED_WORKLOADS_MAX);
 
-    let mut text = if more > 0 {
+    let mut text = if unlisted_count > 0 {
         let names: Vec<&str> = moved.iter().take(NAMED_WORKLOADS_MAX).map(|moved| moved.workload).collect();
         let verb = if last_start_ms.is_some() { "run" } else { "are to run" };
-        format!("{} and {more} more {verb} elsewhere", names.join(", "))
+        format!("{} and {unlisted_count} more {verb} elsewhere", names.join(", "))
     } else {
         let clauses = moved.iter().map(|moved| {
             let verb = if moved.running_since_ms.is_some() { "runs" } else { "is to run" };
@@ -197,7 +206,7 @@ pub(in super::super) fn workload_recovery(
     if let Some(last_start_ms) = last_start_ms
         && last_start_ms >= outage_start_ms
     {
-        let separator = if more > 0 { ", the last" } else { "," };
+        let separator = if unlisted_count > 0 { ", the last" } else { "," };
         let reference = if starts_at_last_contact {
             format!("after {host} was last reachable")
         } else {
@@ -232,7 +241,7 @@ pub(in super::super) fn host_excluded(host: &str, record: &TimedRecord, reason: 
     format!("{host} runs no workloads since {}: {reason}", time_of_day(record))
 }
 
-pub(in super::super) fn nobody_fenced_it(host: &str) -> String {
+pub(in super::super) fn fence_not_needed(host: &str) -> String {
     format!("{host} was not fenced")
 }
 
@@ -399,8 +408,8 @@ pub(in super::super) fn no_quorum(
     }
 }
 
-/// Returns a parenthesis such as ` (it had 1 of 2 votes and had lost b)`, or an empty string if nothing is
-/// known.
+/// Returns a parenthetical note such as ` (it had 1 of 2 votes and had lost b)`, or an empty string if
+/// nothing is known.
 pub(in super::super) fn quorum_clause(votes: Option<VoteState<'_>>, lost_hosts: &[&str]) -> String {
     let mut parts = Vec::new();
     match votes {
@@ -543,7 +552,8 @@ pub(in super::super) fn nothing_happened(host: &str) -> String {
     format!("nothing happened to {host}")
 }
 
-/// Names the journals that were read, because others may show a fence.
+/// Says that nothing happened, and lists the journals that were read, because other journals may show a
+/// fence.
 pub(in super::super) fn nothing_happened_since(host: &str, since: &str, source_hosts: &[String]) -> String {
     let journals = if source_hosts.len() == 1 { "audit log" } else { "audit logs" };
     format!(
@@ -556,18 +566,21 @@ pub(in super::super) fn no_records(host: &str) -> String {
     format!("nothing is known of {host}: the audit log is empty")
 }
 
-/// `lost` is the headline about a host that may be running the workload, and has not come back.
+/// Says that no record mentions the workload. `lost_host_headline` is the headline about a host that may be
+/// running the workload, and has not come back.
 pub(in super::super) fn workload_not_mentioned(
     name: &str,
     source_hosts: &[String],
     hosts: &[String],
-    lost: Option<&str>,
+    lost_host_headline: Option<&str>,
 ) -> String {
-    let lost = lost.map_or_else(String::new, |lost| format!(". One of them is lost. {lost}"));
+    let lost_host_headline = lost_host_headline.map_or_else(String::new, |lost_host_headline| {
+        format!(". One of them is lost. {lost_host_headline}")
+    });
     let source_hosts = format_list(source_hosts.iter().map(String::as_str), "this host");
     let hosts = format_list(hosts.iter().map(String::as_str), "no host");
     format!(
-        "nothing is known of workload {name} in the audit logs of: {source_hosts}. It may run on {hosts}{lost}"
+        "nothing is known of workload {name} in the audit logs of: {source_hosts}. It may run on {hosts}{lost_host_headline}"
     )
 }
 

@@ -19,7 +19,7 @@ pub(in super::super) fn order_refused(request: &TypedRecord<'_, Operator>) -> St
     )
 }
 
-pub(in super::super) fn silence_is_no_proof(host: &str) -> String {
+pub(in super::super) fn workloads_not_started_without_proof(host: &str) -> String {
     format!(
         "starting the workloads of {host} elsewhere before {host} was confirmed off: two hosts could then write to the same data"
     )
@@ -37,7 +37,7 @@ pub(in super::super) fn power_was_off() -> String {
     "powering the host off: this was not necessary, because the host was already off. The command to power it off was sent only to confirm this".to_owned()
 }
 
-pub(in super::super) fn isolation_is_no_death_proof(host: &str) -> String {
+pub(in super::super) fn isolated_host_not_treated_as_off(host: &str) -> String {
     format!(
         "treating {host} as off: {host} is isolated, but may still be running, and still counts towards the quorum"
     )

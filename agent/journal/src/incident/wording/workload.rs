@@ -61,7 +61,10 @@ pub(in super::super) fn order_refused(name: &str, request: &TypedRecord<'_, Oper
     )
 }
 
-pub(in super::super) fn changed_by_hand(details: &ChangeDetails<'_>, final_state: &FinalState<'_>) -> String {
+pub(in super::super) fn migrated_manually(
+    details: &ChangeDetails<'_>,
+    final_state: &FinalState<'_>,
+) -> String {
     format!("{}, by `virsh` or another program", change_summary(details, final_state, details.first_record))
 }
 
@@ -114,11 +117,11 @@ pub(in super::super) fn alarm(alarm: &TypedRecord<'_, Alarm>) -> String {
     format!("since {}, {}", time_of_day(alarm.timed), alarm.message)
 }
 
-/// Describes the writes that a takeover has lost.
+/// Describes the writes that were lost when a replica took over as primary.
 pub(in super::super) fn data_loss(loss: &TypedRecord<'_, DataLoss>) -> String {
-    let before =
+    let format_age =
         |ms: u64| format!("{} before", format_precise_duration(i64::try_from(ms).unwrap_or(i64::MAX)));
-    format!("At {}, {}", time_of_day(loss.timed), loss.describe(&before))
+    format!("At {}, {}", time_of_day(loss.timed), loss.describe(&format_age))
 }
 
 pub(in super::super) fn replica_out_of_sync(removal: &TypedRecord<'_, Replicas>) -> String {
@@ -157,29 +160,29 @@ pub(in super::super) fn current_location(
         FinalState::Runs { record: start, .. } if details.survived_failed_migration() => {
             Some(format!("the live migration failed, and {name} goes on running on {}", start.writer()))
         }
-        FinalState::Runs { record: start, is_answering } => {
+        FinalState::Runs { record: start, has_passed_checks } => {
             // For its clients, a workload is back once it passes its checks.
-            let back_ms = details.first_answer_after_start(start).unwrap_or(start).time_ms;
+            let back_ms = details.first_passed_check_after(start).unwrap_or(start).time_ms;
             let host = start.writer();
             let downtime = match TypedRecord::<Workload>::from_record(outage_start)
                 .and_then(|failure| failure.last_healthy_ago_ms)
             {
-                Some(before_ms) => {
+                Some(healthy_ago_ms) => {
                     format!(
                         "{} after it was last seen well",
                         format_precise_duration(
-                            (back_ms - outage_start.time_ms).saturating_add_unsigned(before_ms)
+                            (back_ms - outage_start.time_ms).saturating_add_unsigned(healthy_ago_ms)
                         )
                     )
                 }
                 None => format!("{} later", format_precise_duration(back_ms - outage_start.time_ms)),
             };
-            let again = if details.previous_host == Some(host) { " again" } else { "" };
-            let check_note = match is_answering {
+            let again_suffix = if details.previous_host == Some(host) { " again" } else { "" };
+            let check_note = match has_passed_checks {
                 Some(false) => ", but has not answered its check yet",
                 Some(true) | None => "",
             };
-            Some(format!("{name} runs on {host}{again}, {downtime}{check_note}"))
+            Some(format!("{name} runs on {host}{again_suffix}, {downtime}{check_note}"))
         }
         FinalState::Placed { host } => Some(format!(
             "{host} was chosen to run {name}, and the audit log of {host} shows whether it does"

@@ -3,7 +3,7 @@
 //! A *change* runs from the first sign that the workload stops, fails, starts or waits, until it runs again
 //! or is meant to stay stopped. Each change gets one report.
 //!
-//! This module ignores what happened to hosts. `reason` looks that up if it explains a change.
+//! This module ignores what happened to hosts. The `reason` module links a change to an incident of its host.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use super::super::TimedRecord;
 use super::super::grouping::AFTERMATH_MS;
 use super::super::typed_record::TypedRecord;
 
-/// An order and its immediate effect are recorded within this time, in either sequence.
+/// An order and its immediate effect are recorded within this time, and either may come first.
 const ORDER_EFFECT_MS: i64 = 1_000;
 /// A host begins an ordered start within this time. A later start has another cause.
 const START_AFTER_ORDER_MS: i64 = 5_000;
@@ -112,7 +112,7 @@ struct ChangeFinder<'a> {
 struct OpenChange<'a> {
     change: WorkloadChange,
     began_ms: i64,
-    /// Since when the workload has been running again, or is meant to stay stopped.
+    /// When the change ended, because the workload ran again or an operator left it stopped.
     ended_ms: Option<i64>,
     /// If nothing happens by this time, later records begin a new change.
     deadline_ms: Option<i64>,
@@ -229,7 +229,7 @@ impl<'a> ChangeFinder<'a> {
         let now_ms = record.time_ms;
         let writer = record.writer();
         let is_serious = self.is_serious(record, event);
-        let is_elsewhere = self.is_elsewhere(writer);
+        let runs_on_other_host = self.runs_on_other_host(writer);
         if !self.joins_open_change(record, event) {
             self.close();
         }
@@ -267,7 +267,7 @@ impl<'a> ChangeFinder<'a> {
                 open.stopping_hosts.insert(writer);
                 open.deadline_ms = None;
             }
-            WorkloadEvent::Failed { .. } if is_elsewhere => {}
+            WorkloadEvent::Failed { .. } if runs_on_other_host => {}
             WorkloadEvent::Failed { .. } => {
                 open.has_failed = true;
                 open.ended_ms = None;
@@ -313,9 +313,9 @@ impl<'a> ChangeFinder<'a> {
         }
     }
 
-    /// Whether a host other than `writer` already runs the workload. If `writer` reports a stop or a failure
-    /// after that, then the clocks differ or the workload was migrated live.
-    fn is_elsewhere(&self, writer: &str) -> bool {
+    /// Whether a host other than `writer` already runs the workload. If `writer` still reports a stop or a
+    /// failure, then the clocks differ or the workload was migrated live.
+    fn runs_on_other_host(&self, writer: &str) -> bool {
         self.current_host.is_some_and(|host| host != writer)
     }
 
@@ -327,9 +327,9 @@ impl<'a> ChangeFinder<'a> {
         match event {
             WorkloadEvent::Ordered => now_ms - open.began_ms <= ORDER_EFFECT_MS && !open.has_order,
             WorkloadEvent::DesiredStateChanged => false,
-            WorkloadEvent::Stopping => is_in_progress || self.is_elsewhere(writer),
+            WorkloadEvent::Stopping => is_in_progress || self.runs_on_other_host(writer),
             WorkloadEvent::Failed { is_repeat } => {
-                is_in_progress || (is_repeat && open.has_failed) || self.is_elsewhere(writer)
+                is_in_progress || (is_repeat && open.has_failed) || self.runs_on_other_host(writer)
             }
             WorkloadEvent::Stopped => is_in_progress || open.stopping_hosts.contains(writer),
             WorkloadEvent::Starting | WorkloadEvent::Running => {

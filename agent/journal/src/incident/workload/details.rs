@@ -21,9 +21,9 @@ pub(in super::super) struct ChangeDetails<'a> {
 
 /// Where the workload is at the end of the change.
 pub(in super::super) enum FinalState<'a> {
-    /// The workload runs. `is_answering` tells whether it has passed its checks, and is `None` if it has
-    /// none.
-    Runs { record: &'a TimedRecord, is_answering: Option<bool> },
+    /// The workload runs. `has_passed_checks` tells whether it has passed its checks, and is `None` if no
+    /// checks are configured.
+    Runs { record: &'a TimedRecord, has_passed_checks: Option<bool> },
     /// A host has been chosen, but no record shows the start.
     Placed { host: &'a str },
     /// An operator has stopped the workload.
@@ -86,11 +86,11 @@ impl<'a> ChangeDetails<'a> {
         if let Some(alarm) = self.active_outage_alarm() {
             return FinalState::Down(alarm);
         }
-        if let Some(start) = self.lasting_start() {
+        if let Some(start) = self.current_run_start() {
             let has_checks = start.reason == Some(WorkloadChangeReason::ChecksPending);
-            let is_answering =
-                if has_checks { Some(self.first_answer_after_start(start.timed).is_some()) } else { None };
-            return FinalState::Runs { record: start.timed, is_answering };
+            let has_passed_checks =
+                if has_checks { Some(self.first_passed_check_after(start.timed).is_some()) } else { None };
+            return FinalState::Runs { record: start.timed, has_passed_checks };
         }
         match self.records_of_kind::<Placed>().next_back() {
             Some(placed) => FinalState::Placed { host: &placed.record.host.host },
@@ -111,8 +111,9 @@ impl<'a> ChangeDetails<'a> {
         held_back.or(active_alarms().next_back())
     }
 
-    /// Returns the record of the workload's last start, unless the same host has ended it since.
-    fn lasting_start(&self) -> Option<TypedRecord<'a, Workload>> {
+    /// Returns the record of the workload's last start, unless the same host has recorded a stop or a failure
+    /// since.
+    fn current_run_start(&self) -> Option<TypedRecord<'a, Workload>> {
         let start = self.records_of_kind::<Workload>().rfind(|update| {
             update.state == WorkloadState::Running && update.reason != Some(WorkloadChangeReason::ChecksPass)
         })?;
@@ -128,7 +129,7 @@ impl<'a> ChangeDetails<'a> {
     }
 
     /// Returns the record in which the workload first passed its checks after `start`.
-    pub(in super::super) fn first_answer_after_start(&self, start: &TimedRecord) -> Option<&'a TimedRecord> {
+    pub(in super::super) fn first_passed_check_after(&self, start: &TimedRecord) -> Option<&'a TimedRecord> {
         let mut updates = self.records_of_kind::<Workload>();
         updates
             .find(|update| {

@@ -30,20 +30,20 @@ pub(super) struct ChangeSearch<'a> {
     all: &'a [TimedRecord],
     names: &'a ClusterNames,
     /// The serious incidents of all hosts, newest first. They are computed on first use.
-    hosts: OnceCell<Vec<Incident>>,
+    host_incidents: OnceCell<Vec<Incident>>,
 }
 
 /// How much a report about a change covers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReportScope {
     ChangeOnly,
-    /// Also what has happened to the workload's host and replicas since.
+    /// The change, and what has happened to the workload's host and replicas since.
     UpToNow,
 }
 
 impl<'a> ChangeSearch<'a> {
     pub(super) fn new(all: &'a [TimedRecord], names: &'a ClusterNames) -> Self {
-        Self { all, names, hosts: OnceCell::new() }
+        Self { all, names, host_incidents: OnceCell::new() }
     }
 
     /// Reports the workload's last serious change, or else its last minor one. Returns `None` if no record is
@@ -124,7 +124,7 @@ impl<'a> ChangeSearch<'a> {
             incidents.sort_by_key(|incident| Reverse(incident.start_index));
             incidents
         };
-        self.hosts.get_or_init(find).iter()
+        self.host_incidents.get_or_init(find).iter()
     }
 
     fn build_report(
@@ -246,8 +246,8 @@ fn explain_change(details: &ChangeDetails<'_>, reason: &ChangeReason<'_>) -> (In
             ),
         ),
         ChangeReason::Failed { count, last } => {
-            // The outage began with the last failure of a healthy workload, because a failed start does not
-            // end it.
+            // Measure the outage from the last time that the workload failed after being healthy. Later
+            // failures are failed restarts within the same outage.
             outage_start = details
                 .failures()
                 .rfind(|failure| failure.last_healthy_ago_ms.is_some())
@@ -255,7 +255,7 @@ fn explain_change(details: &ChangeDetails<'_>, reason: &ChangeReason<'_>) -> (In
             (IncidentCause::WorkloadFailed, wording::failed(details.workload, *count, last))
         }
         ChangeReason::ManualMigration => {
-            return (IncidentCause::WorkloadOrder, wording::changed_by_hand(details, &final_state));
+            return (IncidentCause::WorkloadOrder, wording::migrated_manually(details, &final_state));
         }
         ChangeReason::HostGaveUpWorkload { reason: text, order } => {
             let text = match order {
@@ -282,9 +282,10 @@ fn explain_change(details: &ChangeDetails<'_>, reason: &ChangeReason<'_>) -> (In
                 ]),
             );
         }
-        ChangeReason::Unknown { is_first } => {
-            (IncidentCause::UnexplainedStart, wording::unexplained_change(details, &final_state, *is_first))
-        }
+        ChangeReason::Unknown { is_first_start } => (
+            IncidentCause::UnexplainedStart,
+            wording::unexplained_change(details, &final_state, *is_first_start),
+        ),
     };
     // After an order, the workload may have failed where it was to run.
     let failures = match details.failures().next_back() {

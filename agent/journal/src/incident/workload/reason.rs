@@ -35,9 +35,9 @@ pub(super) enum ChangeReason<'a> {
     },
     /// An incident ended the workloads of the host.
     HostIncident(Box<ExplainedIncident>),
-    /// No record shows the reason. `is_first` means that the cluster had just formed, and was starting its
+    /// No record shows the reason. `is_first_start` means that the cluster had just formed, and was starting its
     /// workloads.
-    Unknown { is_first: bool },
+    Unknown { is_first_start: bool },
 }
 
 /// An incident of a host, with its cause and headline.
@@ -64,7 +64,7 @@ impl ChangeReason<'_> {
     /// Whether the journal of another host may say more.
     pub(super) fn needs_other_journal(&self) -> bool {
         match self {
-            Self::OrderReportedByPeer(_) | Self::Unknown { is_first: false } => true,
+            Self::OrderReportedByPeer(_) | Self::Unknown { is_first_start: false } => true,
             Self::HostGaveUpWorkload { order, .. } => {
                 matches!(order, Some(ExclusionOrder::ReportedByPeer(_)))
             }
@@ -73,7 +73,7 @@ impl ChangeReason<'_> {
             | Self::Order(_)
             | Self::Failed { .. }
             | Self::ManualMigration
-            | Self::Unknown { is_first: true } => false,
+            | Self::Unknown { is_first_start: true } => false,
         }
     }
 
@@ -138,7 +138,7 @@ impl<'a> ChangeDetails<'a> {
         if let Some(alarm) = self.active_replica_alarm() {
             return ChangeReason::Alarm { alarm, host_incident: None, unmet_needs: Vec::new() };
         }
-        ChangeReason::Unknown { is_first: self.is_first_start() }
+        ChangeReason::Unknown { is_first_start: self.is_first_start() }
     }
 
     /// Returns the newest active alarm about a replica, provided that the workload itself was neither stopped
@@ -195,7 +195,9 @@ impl<'a> ChangeDetails<'a> {
         let candidates =
             || search.host_incidents().filter(|incident| incident.record_indices.contains(&self.start_index));
         let of_previous_host = candidates().filter(|incident| self.previous_host == Some(&incident.host));
-        of_previous_host.chain(candidates()).find_map(|incident| self.explain_if_fatal(incident, search))
+        of_previous_host
+            .chain(candidates())
+            .find_map(|incident| self.explain_if_workloads_ended(incident, search))
     }
 
     /// Returns a later incident that took down the host which runs the workload, or was chosen to.
@@ -214,17 +216,21 @@ impl<'a> ChangeDetails<'a> {
             matches!(explained.cause, IncidentCause::NotFenced | IncidentCause::Lost)
                 && !explained.incident.is_ongoing
         };
-        let mut fatal_incidents = search
+        let mut later_incidents = search
             .host_incidents()
             .filter(is_later_on_host)
-            .filter_map(|incident| self.explain_if_fatal(incident, search));
-        fatal_incidents.find(|explained| !has_kept_workloads(explained))
+            .filter_map(|incident| self.explain_if_workloads_ended(incident, search));
+        later_incidents.find(|explained| !has_kept_workloads(explained))
     }
 
     /// Explains `incident` if it may have ended the workloads of its host.
-    fn explain_if_fatal(&self, incident: &Incident, search: &ChangeSearch<'_>) -> Option<ExplainedIncident> {
+    fn explain_if_workloads_ended(
+        &self,
+        incident: &Incident,
+        search: &ChangeSearch<'_>,
+    ) -> Option<ExplainedIncident> {
         let (cause, headline) = cause::explain(&IncidentFacts::new(self.all_records, incident, search.names));
-        let is_fatal = match cause {
+        let may_have_ended_workloads = match cause {
             IncidentCause::Fenced
             | IncidentCause::FoundOff
             | IncidentCause::Isolated
@@ -251,7 +257,11 @@ impl<'a> ChangeDetails<'a> {
             | IncidentCause::UnexplainedStart
             | IncidentCause::Nothing => false,
         };
-        if is_fatal { Some(ExplainedIncident { incident: incident.clone(), cause, headline }) } else { None }
+        if may_have_ended_workloads {
+            Some(ExplainedIncident { incident: incident.clone(), cause, headline })
+        } else {
+            None
+        }
     }
 
     /// Describes the problems of the storages and workloads that this workload depends on. Without the

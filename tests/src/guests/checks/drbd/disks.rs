@@ -12,7 +12,7 @@ use crate::lab::error::{Context, Result};
 /// Succeeds unless DRBD has failed an I/O request, which it would log with these words.
 const NO_IO_ERRORS_COMMAND: &str = "! dmesg | grep 'neither local nor remote'";
 /// Succeeds if DRBD has refused to connect the standby and the keeper has kept the standby's data. The alarm
-/// `copy_failed` has several causes, and only this one suggests a rebuild.
+/// `copy_failed` has several causes, and its message suggests a rebuild only in this case.
 const AWAITS_REBUILD_COMMAND: &str = "palisade status --json >/tmp/status && grep -qw copy_failed /tmp/status && \
     grep -q 'palisade replica rebuild' /tmp/status && grep -q cs:StandAlone /proc/drbd";
 
@@ -22,7 +22,7 @@ pub(super) fn status_contains_command(text: &str) -> String {
 
 /// Fails the primary's disk, and checks that the workload moves without a failed write. Then powers the old
 /// primary off, so that its disk works again after the next boot.
-pub(super) fn fail_under_primary(pair: &mut HostPair<'_>, primary: usize) -> Result<()> {
+pub(super) fn fail_primary_disk(pair: &mut HostPair<'_>, primary: usize) -> Result<()> {
     pair.fail_disk(primary)?;
     pair.wait_for(1 - primary, IS_PRIMARY_COMMAND)?;
     pair.wait_for(primary, &status_contains_command("the disk /dev/vda cannot be used"))?;
@@ -32,23 +32,24 @@ pub(super) fn fail_under_primary(pair: &mut HostPair<'_>, primary: usize) -> Res
 
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     let mut pair = HostPair::start(rack, PairWorkload::RecordScript)?;
-    replace_standby(&mut pair).context("the standby's disk is replaced")?;
-    lose_primary_in_resynchronisation(&mut pair).context("the primary is lost in a resynchronisation")?;
-    stay_without_disk(&mut pair).context("the primary stays without its disk")?;
+    replace_standby_disk(&mut pair).context("the standby's disk is replaced")?;
+    lose_primary_during_resync(&mut pair).context("the primary is lost in a resynchronisation")?;
+    run_primary_without_disk(&mut pair).context("the primary stays without its disk")?;
     lose_power_after_disk_failure(&mut pair).context("the power fails just after the disk")
 }
 
-fn replace_standby(pair: &mut HostPair<'_>) -> Result<()> {
+fn replace_standby_disk(pair: &mut HostPair<'_>) -> Result<()> {
     let standby = 1 - pair.repair()?;
     pair.fail_disk(standby)?;
     pair.wait_for(standby, &status_contains_command("the disk /dev/vda cannot be used"))?;
     pair.await_new_writes()?;
     pair.switch_off(standby)?;
     pair.replace_disk(standby)?;
-    // Wait for the fence to finish, or it would power the host off again.
+    // Wait until the other host has fenced the standby. A fence that is still in progress would power it off
+    // again.
     let name = HOSTS.get(standby).context("a name")?;
     pair.wait_for(1 - standby, &format!("palisade why {name} | grep -q 'confirmed off'"))?;
-    pair.bring_back(standby)?;
+    pair.bring_online(standby)?;
     pair.wait_for(standby, &status_contains_command("run `drbdadm create-md shop`"))?;
     pair.wait_for(standby, "PATH=/sbin:$PATH drbdadm create-md shop")?;
     pair.repair()?;
@@ -57,20 +58,21 @@ fn replace_standby(pair: &mut HostPair<'_>) -> Result<()> {
 
 /// Powers the primary off while the standby resynchronises. The workload must wait, because the primary has
 /// the only complete replica.
-fn lose_primary_in_resynchronisation(pair: &mut HostPair<'_>) -> Result<()> {
+fn lose_primary_during_resync(pair: &mut HostPair<'_>) -> Result<()> {
     let primary = pair.repair()?;
-    let [name, standby] = [primary, 1 - primary].map(|id| HOSTS.get(id).copied().unwrap_or_default());
+    let [primary_name, standby_name] =
+        [primary, 1 - primary].map(|id| HOSTS.get(id).copied().unwrap_or_default());
     pair.limit_disk(1 - primary, 0, 100 << 10)?;
-    pair.guest(primary)?.run(&format!("palisade copy rebuild shop {standby} --reason test --yes"))?;
+    pair.guest(primary)?.run(&format!("palisade copy rebuild shop {standby_name} --reason test --yes"))?;
     pair.wait_for(1 - primary, "grep -q cs:SyncTarget /proc/drbd")?;
     pair.switch_off(primary)?;
     pair.limit_disk(1 - primary, 0, 0)?;
     pair.wait_for(
         1 - primary,
         &format!(
-            "palisade why {name} | grep -q 'confirmed off' && {}",
+            "palisade why {primary_name} | grep -q 'confirmed off' && {}",
             status_contains_command(&format!(
-                "no complete replica of the data of shop, and waits for {name}"
+                "no complete replica of the data of shop, and waits for {primary_name}"
             ))
         ),
     )?;
@@ -81,13 +83,13 @@ fn lose_primary_in_resynchronisation(pair: &mut HostPair<'_>) -> Result<()> {
 
 /// Fails the primary's disk while the other host is drained, so the workload cannot move. Then power-cycles
 /// both hosts, after which the failed disk works again.
-fn stay_without_disk(pair: &mut HostPair<'_>) -> Result<()> {
+fn run_primary_without_disk(pair: &mut HostPair<'_>) -> Result<()> {
     let primary = pair.repair()?;
     let standby = HOSTS.get(1 - primary).context("a name")?;
     pair.guest(primary)?.run(&format!("palisade host drain {standby} --reason test"))?;
     pair.fail_disk(primary)?;
     pair.wait_for(primary, &status_contains_command("the disk /dev/vda has failed"))?;
-    // Restart the keeper. The new process has to cope with a failed disk whose name it cannot query.
+    // Restart the keeper. The new process has to cope with a disk that DRBD has already detached.
     pair.guest(primary)?.run(&format!("kill -KILL {KEEPER_PID}"))?;
     pair.wait_for(
         primary,
@@ -97,7 +99,7 @@ fn stay_without_disk(pair: &mut HostPair<'_>) -> Result<()> {
     pair.guest(primary)?.run(&format!(
         "{IS_PRIMARY_COMMAND} && {NO_IO_ERRORS_COMMAND} && ! palisade status --before-reboot {standby}"
     ))?;
-    lose_power(pair, primary)?;
+    power_cycle_both(pair, primary)?;
     pair.guest(primary)?.try_run(&format!("palisade host undrain {standby} --reason test"))?;
     pair.repair()?;
     pair.check_all_records().map(drop)
@@ -113,16 +115,16 @@ fn lose_power_after_disk_failure(pair: &mut HostPair<'_>) -> Result<()> {
     pair.fail_disk(primary)?;
     pair.wait_for(primary, "grep -q ds:Diskless/ /proc/drbd")?;
     pair.await_new_writes()?;
-    lose_power(pair, primary)?;
+    power_cycle_both(pair, primary)?;
     pair.wait_for(1 - primary, AWAITS_REBUILD_COMMAND)?;
     pair.guest(primary)?.run(&format!("palisade copy rebuild shop {standby} --reason saved --yes"))?;
     pair.repair().map(drop)
 }
 
 /// Powers both hosts off at the same moment, and boots them again.
-pub(super) fn lose_power(pair: &mut HostPair<'_>, primary: usize) -> Result<()> {
+pub(super) fn power_cycle_both(pair: &mut HostPair<'_>, primary: usize) -> Result<()> {
     pair.guest(1 - primary)?.freeze()?;
     pair.switch_off(primary)?;
     pair.switch_off(1 - primary)?;
-    pair.bring_both_back()
+    pair.boot_both()
 }

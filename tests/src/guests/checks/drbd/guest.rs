@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use super::KEEPER_PID;
-use super::disks::lose_power;
+use super::disks::power_cycle_both;
 use crate::guests::Rack;
 use crate::guests::checks::ensure;
 use crate::guests::checks::host_pair::{HOSTS, HostPair, PairWorkload, check_all_present};
@@ -29,12 +29,12 @@ enum Fault {
     ReceiverDies,
     SendersAgentIsKilled,
     ReceiversAgentIsKilled,
-    HostsPart,
+    HostsPartitioned,
 }
 
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     let mut pair = HostPair::start(rack, PairWorkload::SingleGuest)?;
-    protect(&mut pair).context("the guest is protected")?;
+    replicate_guest(&mut pair).context("the guest is protected")?;
     migrate(&mut pair, 10).context("the guest migrates")?;
     drain(&mut pair).context("its host is drained")?;
     lose_host(&mut pair).context("its host is lost")?;
@@ -42,9 +42,9 @@ pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     (0..HOSTS.len()).try_for_each(|id| run(&mut pair, id, NO_DENIALS_COMMAND).map(drop))
 }
 
-pub(in crate::guests::checks) fn check_with_other_disks(rack: &Rack) -> Result<()> {
+pub(in crate::guests::checks) fn check_disk_changes(rack: &Rack) -> Result<()> {
     let mut pair = HostPair::start(rack, PairWorkload::SingleGuest)?;
-    protect(&mut pair).context("the guest is protected")?;
+    replicate_guest(&mut pair).context("the guest is protected")?;
     change_disks(&mut pair).context("its disks change")?;
     remove_from_cluster(&mut pair).context("the guest is handed back")?;
     (0..HOSTS.len()).try_for_each(|id| run(&mut pair, id, NO_DENIALS_COMMAND).map(drop))
@@ -52,14 +52,14 @@ pub(in crate::guests::checks) fn check_with_other_disks(rack: &Rack) -> Result<(
 
 /// Injects each fault at a random moment between the start and the end of a migration.
 pub(in crate::guests::checks) fn check_with_faults<const SEED: u64>(rack: &Rack) -> Result<()> {
-    use Fault::{HostsPart, ReceiverDies, ReceiversAgentIsKilled, SenderDies, SendersAgentIsKilled};
+    use Fault::{HostsPartitioned, ReceiverDies, ReceiversAgentIsKilled, SenderDies, SendersAgentIsKilled};
     let mut pair = HostPair::start(rack, PairWorkload::SingleGuest)?;
-    protect(&mut pair).context("the guest is protected")?;
+    replicate_guest(&mut pair).context("the guest is protected")?;
     run(&mut pair, 0, ALLOW_SLOW_STARTS_COMMAND)?;
     leave_unkillable_process(&mut pair).context("the keeper leaves a process that cannot be killed")?;
     let (migration_time, mut random) =
         (migrate(&mut pair, 1).context("the guest migrates")?, Random::new(SEED));
-    let faults = [SendersAgentIsKilled, ReceiversAgentIsKilled, SenderDies, ReceiverDies, HostsPart];
+    let faults = [SendersAgentIsKilled, ReceiversAgentIsKilled, SenderDies, ReceiverDies, HostsPartitioned];
     for (number, fault) in (1..=ROUNDS).zip(faults.into_iter().cycle()) {
         let percent = random.below(100) as u32;
         let round = format!("round {number}: {fault:?} at {percent} % of a migration");
@@ -69,9 +69,9 @@ pub(in crate::guests::checks) fn check_with_faults<const SEED: u64>(rack: &Rack)
     await_failover_ready(&mut pair).map(drop)
 }
 
-/// Leaves an unkillable process in the keeper's systemd unit, and checks that the guest can still migrate. A
-/// read from a suspended volume simulates a `drbdadm primary` that waits for its handler. systemd cannot
-/// restart the unit while that process exists.
+/// Leaves an unkillable process in the keeper's systemd unit, and checks that the guest can still migrate.
+/// The process reads from a suspended volume, which blocks it like a `drbdadm primary` that waits for DRBD's
+/// fence handler. systemd cannot restart the unit while that process exists.
 fn leave_unkillable_process(pair: &mut HostPair<'_>) -> Result<()> {
     let unit = "/sys/fs/cgroup/system.slice/palisade-workload-drbd.service";
     let hang = format!(
@@ -101,23 +101,24 @@ pub(super) fn await_failover_ready(pair: &mut HostPair<'_>) -> Result<usize> {
     Ok(primary)
 }
 
-pub(super) fn protect(pair: &mut HostPair<'_>) -> Result<()> {
+/// Creates the guest on host 0 and moves its disks to DRBD, which must not restart the guest.
+pub(super) fn replicate_guest(pair: &mut HostPair<'_>) -> Result<()> {
     run(pair, 0, "define")?;
     pair.await_new_writes()?;
     run(pair, 0, "virsh dominfo shop | grep 'libvirt-.*(enforcing)'")?;
-    let before = run(pair, 0, GUEST_PID_COMMAND)?;
+    let pid_before = run(pair, 0, GUEST_PID_COMMAND)?;
     run(pair, 0, "palisade guest add --all --copy --yes")?;
-    ensure(run(pair, 0, GUEST_PID_COMMAND)? == before, || "the guest was restarted".to_owned())
+    ensure(run(pair, 0, GUEST_PID_COMMAND)? == pid_before, || "the guest was restarted".to_owned())
 }
 
 /// Migrates the guest `times` times without a reboot, and returns the duration of the last migration.
 fn migrate(pair: &mut HostPair<'_>, times: usize) -> Result<Duration> {
-    let mut took = Duration::ZERO;
+    let mut last_duration = Duration::ZERO;
     for _ in 0..times {
         let sender = await_failover_ready(pair)?;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         run(pair, sender, &move_command(1 - sender)?)?;
-        took = begun.elapsed();
+        last_duration = started_at.elapsed();
         pair.wait_for(1 - sender, GUEST_RUNS_COMMAND)?;
     }
     pair.await_new_writes()?;
@@ -125,17 +126,17 @@ fn migrate(pair: &mut HostPair<'_>, times: usize) -> Result<Duration> {
         pair.wait_for(id, "! in-debian drbdsetup show shop | grep -q allow-two-primaries")?;
     }
     let boots = count_boots(pair)?;
-    ensure(boots == "1", || format!("the guest has booted {boots} times")).map(|()| took)
+    ensure(boots == "1", || format!("the guest has booted {boots} times")).map(|()| last_duration)
 }
 
 fn drain(pair: &mut HostPair<'_>) -> Result<()> {
-    let (sender, before) = (await_failover_ready(pair)?, count_boots(pair)?);
+    let (sender, boots_before) = (await_failover_ready(pair)?, count_boots(pair)?);
     let name = HOSTS.get(sender).context("a name")?;
     run(pair, sender, &format!("palisade host drain {name} --reason test"))?;
     pair.wait_for(1 - sender, GUEST_RUNS_COMMAND)?;
     run(pair, sender, &format!("palisade host undrain {name} --reason test"))?;
     await_failover_ready(pair)?;
-    ensure(count_boots(pair)? == before, || "the guest was restarted".to_owned())
+    ensure(count_boots(pair)? == boots_before, || "the guest was restarted".to_owned())
 }
 
 /// Returns how often the guest has booted, according to its records.
@@ -156,13 +157,13 @@ fn configure_backup(pair: &mut HostPair<'_>) -> Result<usize> {
 /// before the backup, and the second guest must be able to write to it.
 fn back_up_and_restore(pair: &mut HostPair<'_>) -> Result<()> {
     let primary = configure_backup(pair)?;
-    let before = pair.acknowledged_writes();
+    let records_before_backup = pair.acknowledged_writes();
     run(pair, primary, "palisade backup run shop --init && palisade backup prove shop")?;
     let (restore, read) =
         ("palisade restore shop --as /srv/copy --yes", "records read /os/srv/copy/dev/drbd101");
     run(pair, primary, restore)?;
     let restored = run(pair, primary, read)?;
-    check_all_present(&before, &restored)?;
+    check_all_present(&records_before_backup, &restored)?;
     let restored_guest = "$(virsh list --all --name | grep restored)";
     run(pair, primary, &format!("virsh start {restored_guest}"))?;
     pair.wait_for(primary, &format!("[ $({read} | wc -l) -gt {} ]", restored.lines().count()))?;
@@ -182,7 +183,7 @@ fn change_disks(pair: &mut HostPair<'_>) -> Result<()> {
     run(pair, primary, "palisade guest grow shop vda 16M --yes && palisade guest add-disk shop 4M --yes")?;
     await_failover_ready(pair)?;
     run(pair, primary, &move_command(1 - primary)?)?;
-    lose_power(pair, 1 - primary)?;
+    power_cycle_both(pair, 1 - primary)?;
     let primary = await_failover_ready(pair)?;
     let sizes = run(pair, primary, "virsh -q 'domblkinfo shop vda; domblkinfo shop vdb' | grep Capacity")?;
     ensure(sizes.contains("16777216") && sizes.contains("4194304"), || format!("the guest sees {sizes}"))
@@ -220,7 +221,7 @@ fn interrupt_migration(pair: &mut HostPair<'_>, fault: Fault, delay: Duration) -
         Fault::ReceiverDies => pair.switch_off(receiver)?,
         Fault::SendersAgentIsKilled => kill_agent(pair, sender, sender)?,
         Fault::ReceiversAgentIsKilled => kill_agent(pair, receiver, sender)?,
-        Fault::HostsPart => drop(pair.guest(sender)?.run("ip link set eth0 down")?),
+        Fault::HostsPartitioned => drop(pair.guest(sender)?.run("ip link set eth0 down")?),
     }
     pair.await_new_writes()
 }
@@ -228,7 +229,7 @@ fn interrupt_migration(pair: &mut HostPair<'_>, fault: Fault, delay: Duration) -
 /// Kills the agent of `host`, which systemd then restarts, and waits until the migration is over.
 fn kill_agent(pair: &mut HostPair<'_>, host: usize, sender: usize) -> Result<()> {
     pair.guest(host)?.run("kill -KILL $(pidof palisade-agent)")?;
-    // A host whose agent returns late is fenced, so the wait may fail.
+    // Ignore errors: if the agent restarts too slowly, its host is fenced and this wait fails.
     drop(pair.guest(sender)?.wait_for(TIMEOUT, "test -e /tmp/moved"));
     pair.wait_for(1 - host, "! grep -q ro:Primary/Primary /proc/drbd")
 }

@@ -1,5 +1,7 @@
 //! Checks how `palisade guest add --copy`, which moves a guest's disks to DRBD, handles refusals and
 //! interruptions. Then checks how the hosts of that guest handle local faults.
+//!
+//! The *keeper* is the Palisade process that manages the DRBD resources of a host.
 
 use super::KEEPER_PID;
 use super::disks::status_contains_command;
@@ -30,10 +32,10 @@ pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     let mut pair = HostPair::start(rack, PairWorkload::SingleGuest)?;
     check_refusals(&mut pair).context("the guest is not added")?;
     kill_after_each_step(&mut pair).context("the command is killed")?;
-    lose_module(&mut pair).context("the standby boots without the module")?;
-    take_port(&mut pair).context("another program takes the port")?;
-    hold_device(&mut pair).context("another program has the device open")?;
-    delay_volume(&mut pair).context("a volume appears later than the others")?;
+    boot_without_drbd_module(&mut pair).context("the standby boots without the module")?;
+    occupy_drbd_port(&mut pair).context("another program takes the port")?;
+    hold_device_open(&mut pair).context("another program has the device open")?;
+    activate_volume_late(&mut pair).context("a volume appears later than the others")?;
     fill_thin_pool(&mut pair).context("the thin pool below the guest becomes full")?;
     fail_disk(&mut pair).context("the disk below the guest fails")
 }
@@ -44,7 +46,8 @@ fn expect_refusal(pair: &mut HostPair<'_>, reason: &str) -> Result<()> {
 }
 
 fn check_refusals(pair: &mut HostPair<'_>) -> Result<()> {
-    // This first guest is temporary, so its records must not reach the console and count as acknowledged.
+    // A guest acknowledges its writes on the console. This first guest is deleted again, so disable its
+    // console, or its writes would later be reported as lost.
     run(pair, 0, &format!("truncate -s 1M /os/srv/shared && CONSOLE=null define '{SHARED_DISK}'"))?;
     expect_refusal(pair, "its disk vdb is shared with other guests")?;
     run(pair, 0, "virsh -q 'destroy shop; undefine shop' && define")?;
@@ -57,7 +60,7 @@ fn check_refusals(pair: &mut HostPair<'_>) -> Result<()> {
 
 fn kill_after_each_step(pair: &mut HostPair<'_>) -> Result<()> {
     run(pair, 1, "(nc -ll -p 7800 -e true >/dev/null 2>&1 &)")?;
-    let before = run(pair, 0, GUEST_PID_COMMAND)?;
+    let pid_before = run(pair, 0, GUEST_PID_COMMAND)?;
     for step in STEP_DONE_COMMANDS {
         pair.guest(0)?.run(&format!("{ADD_COMMAND} >/tmp/add.log 2>&1 & echo $! >/tmp/add.pid"))?;
         pair.guest(0)?.wait_for(TIMEOUT, &format!("{step} || ! kill -0 $(cat /tmp/add.pid)"))?;
@@ -67,15 +70,15 @@ fn kill_after_each_step(pair: &mut HostPair<'_>) -> Result<()> {
     run(pair, 0, &format!("{ADD_COMMAND} && grep -q :7801 /os/etc/drbd.d/shop.res"))?;
     pair.wait_for(1, CAN_FAIL_OVER_COMMAND)?;
     await_failover_ready(pair)?;
-    ensure(run(pair, 0, GUEST_PID_COMMAND)? == before, || "the guest was restarted".to_owned())
+    ensure(run(pair, 0, GUEST_PID_COMMAND)? == pid_before, || "the guest was restarted".to_owned())
 }
 
 /// Boots the standby without the DRBD module, as may happen after a kernel upgrade.
-fn lose_module(pair: &mut HostPair<'_>) -> Result<()> {
+fn boot_without_drbd_module(pair: &mut HostPair<'_>) -> Result<()> {
     run(pair, 1, &format!("mv {DRBD_MODULE_PATH} /os/root && sync"))?;
     pair.switch_off(1)?;
     pair.wait_for(0, "palisade why b | grep -q 'confirmed off'")?;
-    pair.bring_back(1)?;
+    pair.bring_online(1)?;
     pair.wait_for(1, &status_contains_command("the kernel module of DRBD is not loaded"))?;
     pair.await_new_writes()?;
     run(pair, 0, &format!("{GUEST_RUNS_COMMAND} && ! palisade status --before-reboot a"))?;
@@ -83,7 +86,7 @@ fn lose_module(pair: &mut HostPair<'_>) -> Result<()> {
 }
 
 /// Loads the DRBD module again while another program occupies DRBD's port.
-fn take_port(pair: &mut HostPair<'_>) -> Result<()> {
+fn occupy_drbd_port(pair: &mut HostPair<'_>) -> Result<()> {
     run(pair, 1, "nc -ll -p 7801 -e true >/dev/null 2>&1 & echo $! >/tmp/nc.pid")?;
     run(pair, 1, "modprobe drbd")?;
     pair.wait_for(1, &status_contains_command("another program uses TCP port 7801"))?;
@@ -94,21 +97,21 @@ fn take_port(pair: &mut HostPair<'_>) -> Result<()> {
 
 /// Keeps the DRBD device open during a migration, as multipathd or LVM may do. The old host stays primary
 /// until the device is closed.
-fn hold_device(pair: &mut HostPair<'_>) -> Result<()> {
+fn hold_device_open(pair: &mut HostPair<'_>) -> Result<()> {
     run(pair, 0, "tail -f /dev/null 3</dev/drbd101 >/dev/null 2>&1 & echo $! >/tmp/holder.pid")?;
     pair.guest(0)?.run(&format!("({} >/tmp/move.log 2>&1 &)", move_command(1)?))?;
     pair.wait_for(1, GUEST_RUNS_COMMAND)?;
     pair.wait_for(0, &status_contains_command("another program has /dev/drbd101 open"))?;
     pair.await_new_writes()?;
-    let before = run(pair, 1, GUEST_PID_COMMAND)?;
+    let pid_before = run(pair, 1, GUEST_PID_COMMAND)?;
     run(pair, 0, "kill $(cat /tmp/holder.pid)")?;
     pair.wait_for(0, "! grep -q ro:Primary/ /proc/drbd")?;
     await_failover_ready(pair)?;
-    ensure(run(pair, 1, GUEST_PID_COMMAND)? == before, || "the guest was restarted".to_owned())
+    ensure(run(pair, 1, GUEST_PID_COMMAND)? == pid_before, || "the guest was restarted".to_owned())
 }
 
 /// Makes the metadata volume appear late, as during a boot in which LVM activates the volumes one by one.
-fn delay_volume(pair: &mut HostPair<'_>) -> Result<()> {
+fn activate_volume_late(pair: &mut HostPair<'_>) -> Result<()> {
     let standby = 1 - await_failover_ready(pair)?;
     let activate = |yes_or_no| format!("in-debian lvchange --activate {yes_or_no} data/shop-vda-meta");
     let deactivate_volume = format!(

@@ -1,7 +1,7 @@
 //! Checks that a guest on DRBD survives the loss of both of its original hosts, and can be restored from its
 //! backup, even on a rebuilt cluster. Each recovery step must take only one command.
 
-use super::guest::{await_failover_ready, move_command, protect};
+use super::guest::{await_failover_ready, move_command, replicate_guest};
 use crate::guests::Rack;
 use crate::guests::checks::ensure;
 use crate::guests::checks::host_pair::{HostPair, PairWorkload, check_all_present};
@@ -27,15 +27,18 @@ struct BackedUpGuest<'a> {
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     let BackedUpGuest { mut pair, uuid, records_before_backup, _server } = back_up(rack)?;
     pair.await_new_writes()?;
-    let saved_at_most = pair.acknowledged_writes();
+    let records_possibly_in_backup = pair.acknowledged_writes();
     replace_host(&mut pair).context("a host is replaced")?;
     run(&mut pair, 0, NO_DENIALS_COMMAND)?;
     pair.switch_off(0)?;
     pair.wait_for(1, GUEST_RUNS_COMMAND).context("the other host is lost")?;
     pair.await_new_writes()?;
     pair.check_all_records()?;
-    let records_after_backup: Vec<String> =
-        pair.acknowledged_writes().into_iter().filter(|record| !saved_at_most.contains(record)).collect();
+    let records_after_backup: Vec<String> = pair
+        .acknowledged_writes()
+        .into_iter()
+        .filter(|record| !records_possibly_in_backup.contains(record))
+        .collect();
     println!("{}", run(&mut pair, 1, "palisade restore shop --replace --yes").context("it is restored")?);
     pair.await_new_writes()?;
     let restored =
@@ -54,7 +57,7 @@ pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
 
 pub(in crate::guests::checks) fn check_on_rebuilt_cluster(rack: &Rack) -> Result<()> {
     let BackedUpGuest { mut pair, uuid, records_before_backup, _server } = back_up(rack)?;
-    rebuild(&mut pair).context("the cluster is rebuilt")?;
+    rebuild_cluster(&mut pair).context("the cluster is rebuilt")?;
     check_all_present(&records_before_backup, &run(&mut pair, 0, "records read")?)?;
     ensure(run(&mut pair, 0, GUEST_UUID_COMMAND)? == uuid, || {
         "the rebuilt guest has another UUID".to_owned()
@@ -69,7 +72,7 @@ fn back_up(rack: &Rack) -> Result<BackedUpGuest<'_>> {
     let serve = ["--config", "", "serve", "restic", "--addr", "127.0.0.1:8000", "."].map(str::to_owned);
     let _server = RackProcess::start(rack, "backups", &folder, "rclone", &serve)?;
     let mut pair = HostPair::start(rack, PairWorkload::SingleGuest)?;
-    protect(&mut pair).context("the guest is protected")?;
+    replicate_guest(&mut pair).context("the guest is protected")?;
     let (uuid, records_before_backup) = (run(&mut pair, 0, GUEST_UUID_COMMAND)?, pair.acknowledged_writes());
     let configure = format!(
         "cd /os/etc/palisade && umask 077 && echo secret >shop.pass && printf '\\n{BACKUP_CONFIG}\\n' >>cluster.toml && palisade push"
@@ -89,7 +92,7 @@ fn check_running_host_is_not_replaced(pair: &mut HostPair<'_>) -> Result<()> {
 
 /// Reinstalls both hosts, and gives them only the cluster's configuration files. Then restores the guest on
 /// the second host, and moves it to the first.
-fn rebuild(pair: &mut HostPair<'_>) -> Result<()> {
+fn rebuild_cluster(pair: &mut HostPair<'_>) -> Result<()> {
     let files = run(pair, 1, "in-debian sh -c 'tar -cz etc/palisade etc/drbd.d/shop.res | base64 -w0'")?;
     (0..2).try_for_each(|id| pair.switch_off(id))?;
     pair.reinstall(&[0, 1])?;

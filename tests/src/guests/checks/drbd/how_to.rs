@@ -36,6 +36,7 @@ pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     follow(pair, 0, "replicate-a-file-system", "Check it")
 }
 
+/// Runs the commands in one section of a how-to page on `host`.
 fn follow(pair: &mut HostPair<'_>, host: usize, page: &str, heading: &str) -> Result<()> {
     how_to::follow(page, heading, |_, line| {
         pair.guest(host)?.try_run_within(TIMEOUT, &format!("in-debian {line}"))

@@ -18,16 +18,16 @@ const IS_REFUSED_COMMAND: &str = "palisade status | grep -q 'DRBD does not synch
 
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     let mut pair = HostPair::start(rack, PairWorkload::RecordScript)?;
-    lose_receiver(&mut pair).context("a host is lost while it allows two primaries")?;
-    refuse_for_a_while(&mut pair).context("DRBD refuses the standby for a while")?;
+    lose_migration_target(&mut pair).context("a host is lost while it allows two primaries")?;
+    refuse_connection_temporarily(&mut pair).context("DRBD refuses the standby for a while")?;
     keep_unrelated_data(&mut pair).context("the standby has unrelated data")?;
     attach_slowly(&mut pair).context("the keeper is slow")?;
     hang_before_takeover(&mut pair).context("the keeper hangs before a takeover")?;
-    hang_in_promotion(&mut pair).context("the keeper hangs in a promotion")
+    hang_during_promotion(&mut pair).context("the keeper hangs in a promotion")
 }
 
 /// Makes DRBD refuse the connection. The standby must reconnect automatically once the cause is removed.
-fn refuse_for_a_while(pair: &mut HostPair<'_>) -> Result<()> {
+fn refuse_connection_temporarily(pair: &mut HostPair<'_>) -> Result<()> {
     let standby = 1 - pair.repair()?;
     pair.guest(standby)?.run(
         "sed -i 's/verify-alg/data-integrity-alg crc32c; &/' /etc/drbd.conf && PATH=/sbin:$PATH drbdadm disconnect shop",
@@ -38,8 +38,8 @@ fn refuse_for_a_while(pair: &mut HostPair<'_>) -> Result<()> {
     pair.check_all_records().map(drop)
 }
 
-/// Gives the standby data that is unrelated to the primary's. Automatic retries must not overwrite that data,
-/// but the commands that the alarm suggests must.
+/// Gives the standby data that is unrelated to the primary's. Automatic retries must not overwrite that data.
+/// Only the repair commands that Palisade's alarm suggests may do so.
 fn keep_unrelated_data(pair: &mut HostPair<'_>) -> Result<()> {
     let standby = 1 - pair.repair()?;
     let while_down = |command: &str| {
@@ -51,8 +51,8 @@ fn keep_unrelated_data(pair: &mut HostPair<'_>) -> Result<()> {
         .run(&while_down("drbdmeta --force 0 v08 /dev/vda internal set-gi 1111111111111110:0:0:0"))?;
     pair.wait_for(standby, &format!("{IS_REFUSED_COMMAND} && grep -q cs:StandAlone /proc/drbd"))?;
     let refusals = "$(dmesg | grep -c 'Unrelated data')";
-    let before = pair.guest(standby)?.run(&format!("echo {refusals}"))?;
-    pair.wait_for(standby, &format!("[ {refusals} -gt {} ]", before.trim()))?;
+    let refusals_before = pair.guest(standby)?.run(&format!("echo {refusals}"))?;
+    pair.wait_for(standby, &format!("[ {refusals} -gt {} ]", refusals_before.trim()))?;
     pair.guest(standby)?.run("PATH=/sbin:$PATH drbdadm get-gi shop | grep -q ^1111111111111110:")?;
     pair.guest(standby)?.run(&while_down("drbdadm create-md --force shop && drbdadm up shop"))?;
     pair.repair()?;
@@ -86,9 +86,9 @@ fn hang_before_takeover(pair: &mut HostPair<'_>) -> Result<()> {
     pair.check_all_records().map(drop)
 }
 
-/// Powers a host off while two primaries are allowed and the surviving host is secondary. This happens in a
-/// migration whose sender has killed the guest. The hosts must reconnect afterwards.
-fn lose_receiver(pair: &mut HostPair<'_>) -> Result<()> {
+/// Powers a host off while two primaries are allowed and the surviving host is secondary. This state arises
+/// if the source host kills the guest during a live migration. The hosts must reconnect afterwards.
+fn lose_migration_target(pair: &mut HostPair<'_>) -> Result<()> {
     let sender = pair.repair()?;
     let receiver = HOSTS.get(1 - sender).context("a name")?;
     pair.guest(sender)?.run("palisade workload stop shop --reason test")?;
@@ -106,9 +106,9 @@ fn lose_receiver(pair: &mut HostPair<'_>) -> Result<()> {
     pair.check_all_records().map(drop)
 }
 
-/// SAFE-1: a keeper that hangs in a promotion must be killed with its children. Otherwise it could promote
-/// the resource after the start has been reported as failed.
-fn hang_in_promotion(pair: &mut HostPair<'_>) -> Result<()> {
+/// Checks that a keeper that hangs during a promotion is killed with its children (SAFE-1). Otherwise it
+/// could promote the resource after the start has been reported as failed.
+fn hang_during_promotion(pair: &mut HostPair<'_>) -> Result<()> {
     let standby = 1 - pair.repair()?;
     let hang = format!(
         "mv /sbin/drbdadm /sbin/real && printf '{HANGING_DRBDADM}' >/sbin/drbdadm && chmod 755 /sbin/drbdadm"

@@ -20,18 +20,22 @@ const MEMORY_COMMAND: &str = "for pid in $(pidof palisade-agent) $(ps -o pid,arg
     awk '/^Pss:/ { print $2 }' /proc/$pid/smaps_rollup; done";
 /// Prints the command for [`CpuTimes::read`]. Looking the process ids up in advance keeps that work out of
 /// the measurement.
-const BUILD_STAT_COMMAND: &str = "echo cat /proc/$(cat /tmp/agent.pid)/stat /proc/$(ps -o pid,args | awk '/[k]eep-drbd/ { print $1; exit }')/stat /proc/stat";
-/// Enough program starts for a stable mean.
+const PRINT_STAT_COMMAND_SCRIPT: &str = "echo cat /proc/$(cat /tmp/agent.pid)/stat /proc/$(ps -o pid,args | awk '/[k]eep-drbd/ { print $1; exit }')/stat /proc/stat";
+/// How often a program is started to measure its mean start time.
 const START_SAMPLES: u32 = 30;
 
 pub(in crate::guests::checks) fn measure(rack: &Rack) -> Result<()> {
     let mut pair = HostPair::start(rack, PairWorkload::RecordScript)?;
     compare_start_times(&mut pair)?;
-    let alone = measure_host_losses(&mut pair, 1).context("one resource")?;
+    let single_resource_outages = measure_host_losses(&mut pair, 1).context("one resource")?;
     add_resources(&mut pair, 1, FAILOVER_RESOURCES).context("resources are added")?;
-    let among_many = measure_host_losses(&mut pair, FAILOVER_RESOURCES).context("many resources")?;
-    let ratios: Vec<f64> =
-        among_many.iter().zip(alone).map(|(many, one)| many.div_duration_f64(one)).collect();
+    let many_resource_outages =
+        measure_host_losses(&mut pair, FAILOVER_RESOURCES).context("many resources")?;
+    let ratios: Vec<f64> = many_resource_outages
+        .iter()
+        .zip(single_resource_outages)
+        .map(|(many, one)| many.div_duration_f64(one))
+        .collect();
     println!(
         "with {FAILOVER_RESOURCES} resources, writes wait {ratios:.1?} times as long as with one: without the standby, and without the primary"
     );
@@ -47,23 +51,23 @@ pub(in crate::guests::checks) fn measure(rack: &Rack) -> Result<()> {
 
 /// Powers off the standby, and later the primary. Returns how long writes were interrupted in each case.
 fn measure_host_losses(pair: &mut HostPair<'_>, resources: usize) -> Result<Vec<Duration>> {
-    let lose = |is_standby: bool| {
+    let measure_loss = |is_standby: bool| {
         let primary = pair.repair()?;
-        let lost = if is_standby { 1 - primary } else { primary };
-        let stat_command = pair.guest(1 - lost)?.run(BUILD_STAT_COMMAND)?;
-        let before = CpuTimes::read(pair, 1 - lost, &stat_command)?;
-        pair.switch_off(lost)?;
+        let lost_host = if is_standby { 1 - primary } else { primary };
+        let stat_command = pair.guest(1 - lost_host)?.run(PRINT_STAT_COMMAND_SCRIPT)?;
+        let before = CpuTimes::read(pair, 1 - lost_host, &stat_command)?;
+        pair.switch_off(lost_host)?;
         let begun = Instant::now();
         pair.await_new_writes()?;
         let took = begun.elapsed();
-        let cpu_usage = CpuTimes::read(pair, 1 - lost, &stat_command)?.describe_since(&before);
+        let cpu_usage = CpuTimes::read(pair, 1 - lost_host, &stat_command)?.describe_since(&before);
         let role = if is_standby { "standby" } else { "primary" };
         println!("with {resources} resources, writes wait {took:.1?} without the {role}. {cpu_usage}");
-        pair.wait_for(1 - lost, &drbd_line_count_command("ro:Primary/Unknown.* r-", resources))?;
-        pair.bring_back(lost)?;
-        await_complete(pair, resources).map(|()| took)
+        pair.wait_for(1 - lost_host, &drbd_line_count_command("ro:Primary/Unknown.* r-", resources))?;
+        pair.bring_online(lost_host)?;
+        await_replicas_complete(pair, resources).map(|()| took)
     };
-    [true, false].into_iter().map(lose).collect()
+    [true, false].into_iter().map(measure_loss).collect()
 }
 
 /// The CPU time counters of a host, in hundredths of a second.
@@ -71,9 +75,9 @@ struct CpuTimes {
     busy: u64,
     idle: u64,
     /// Time spent in the agent and the keeper, excluding their children.
-    own: u64,
+    palisade_time: u64,
     /// Time spent in the DRBD tools that the keeper has run to completion.
-    tools: u64,
+    tool_time: u64,
 }
 
 impl CpuTimes {
@@ -86,20 +90,25 @@ impl CpuTimes {
             };
             fields.iter().map(field).sum::<Option<u64>>().context(format!("the processor times in {text}"))
         };
-        let own = sum(0, &[14, 15])? + sum(1, &[14, 15])?;
-        Ok(Self { busy: sum(2, &[2, 3, 4, 7, 8])?, idle: sum(2, &[5, 6])?, own, tools: sum(1, &[16, 17])? })
+        let palisade_time = sum(0, &[14, 15])? + sum(1, &[14, 15])?;
+        Ok(Self {
+            busy: sum(2, &[2, 3, 4, 7, 8])?,
+            idle: sum(2, &[5, 6])?,
+            palisade_time,
+            tool_time: sum(1, &[16, 17])?,
+        })
     }
 
     fn describe_since(&self, before: &Self) -> String {
-        let [busy, idle, own, tools] = [
+        let [busy, idle, palisade_time, tool_time] = [
             self.busy - before.busy,
             self.idle.saturating_sub(before.idle),
-            self.own - before.own,
-            self.tools - before.tools,
+            self.palisade_time - before.palisade_time,
+            self.tool_time - before.tool_time,
         ]
         .map(|ticks| ticks * 10);
         format!(
-            "The processor is idle for {idle} ms and busy for {busy} ms: {own} ms in agent and keeper, and {tools} ms in the keeper's drbdadm"
+            "The processor is idle for {idle} ms and busy for {busy} ms: {palisade_time} ms in agent and keeper, and {tool_time} ms in the keeper's drbdadm"
         )
     }
 }
@@ -123,7 +132,7 @@ fn drbd_line_count_command(pattern: &str, count: usize) -> String {
     format!("[ $(grep -c '{pattern}' /proc/drbd) = {count} ]")
 }
 
-fn await_complete(pair: &mut HostPair<'_>, resources: usize) -> Result<()> {
+fn await_replicas_complete(pair: &mut HostPair<'_>, resources: usize) -> Result<()> {
     let complete =
         format!("[ $(palisade copy list --json | grep -o '\"complete\":true' | wc -l) = {} ]", 2 * resources);
     (0..HOSTS.len()).try_for_each(|id| {
@@ -136,11 +145,12 @@ fn await_complete(pair: &mut HostPair<'_>, resources: usize) -> Result<()> {
 
 /// Adds the resources with the numbers `first..end`.
 fn add_resources(pair: &mut HostPair<'_>, first: usize, end: usize) -> Result<()> {
-    for from in (first..end).step_by(BATCH_SIZE) {
-        let until = end.min(from + BATCH_SIZE);
-        let names =
-            |suffix: &str| (from..until).map(|number| format!("r{number}{suffix} ")).collect::<String>();
-        pair.resource_count = until;
+    for batch_start in (first..end).step_by(BATCH_SIZE) {
+        let batch_end = end.min(batch_start + BATCH_SIZE);
+        let names = |suffix: &str| {
+            (batch_start..batch_end).map(|number| format!("r{number}{suffix} ")).collect::<String>()
+        };
+        pair.resource_count = batch_end;
         for id in 0..HOSTS.len() {
             pair.configure(id)?;
             run(
@@ -152,13 +162,13 @@ fn add_resources(pair: &mut HostPair<'_>, first: usize, end: usize) -> Result<()
                 ),
             )?;
         }
-        pair.wait_for(0, &drbd_line_count_command("cs:Connected", until))?;
+        pair.wait_for(0, &drbd_line_count_command("cs:Connected", batch_end))?;
         run(pair, 0, &format!("PATH=/sbin:$PATH drbdadm new-current-uuid --clear-bitmap {}", names("/0")))?;
         (0..HOSTS.len()).try_for_each(|id| run(pair, id, "palisade reload").map(drop))?;
-        for number in from..until {
+        for number in batch_start..batch_end {
             pair.wait_for(number % 2, &format!("PATH=/sbin:$PATH palisade copy origin r{number}"))?;
         }
-        await_complete(pair, until)?;
+        await_replicas_complete(pair, batch_end)?;
     }
     Ok(())
 }

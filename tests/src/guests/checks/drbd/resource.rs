@@ -28,7 +28,8 @@ const RESOURCE_CONFIG: &str = "resource shop {
 /// three times: once for the file's author, and once for each complete replica.
 const BOTH_COMPLETE_COMMAND: &str =
     "[ $(cat /var/lib/palisade/copies/drbd-shop-*/palisade-copy.json | grep -o '\"life\"' | wc -l) -eq 3 ]";
-/// The backup section exists only to enable `scrub`.
+/// The workload's configuration. The backup section exists only to enable `scrub`, which compares the
+/// replicas.
 pub(in crate::guests::checks) const WORKLOAD_CONFIG: &str = r#"
 [[workload]]
 id = 1
@@ -46,8 +47,8 @@ command = { repository = "/mnt", paths = ["/srv"], save = ["/bin/false"], list =
 scrub = { every = "7d" }
 "#;
 pub(super) const IS_PRIMARY_COMMAND: &str = "grep -qE '^ *(0|101): .* ro:Primary/' /proc/drbd";
-/// Succeeds if this host knows that both replicas are complete. A standby cannot take over until it knows
-/// that.
+/// Succeeds if this host lists both replicas as complete. A standby takes over only if it lists its own
+/// replica as complete.
 const LISTS_BOTH_COMPLETE_COMMAND: &str =
     "[ $(palisade copy list shop --json | grep -o '\"complete\":true' | wc -l) -eq 2 ]";
 
@@ -89,7 +90,7 @@ impl HostPair<'_> {
         File::create(&disk).and_then(|file| file.set_len(DISK_BYTES)).context(disk.display())
     }
 
-    /// Brings both hosts back, and waits until both replicas are complete. Returns the primary.
+    /// Boots or reconnects both hosts, and waits until both replicas are complete. Returns the primary.
     pub(super) fn repair(&mut self) -> Result<usize> {
         let primary = self.on_primary(true, |pair, primary| {
             pair.guest(primary)?.wait_for(TIMEOUT / 12, BOTH_COMPLETE_COMMAND)?;
@@ -99,23 +100,24 @@ impl HostPair<'_> {
     }
 
     /// Retries until there is exactly one primary and `query` succeeds on it. Retries are needed because a
-    /// host may still be fenced for the previous fault. With `brings_back`, each attempt first reconnects or
+    /// host may still be fenced for the previous fault. With `should_bring_online`, each attempt first reconnects or
     /// boots both hosts.
     fn on_primary<T>(
         &mut self,
-        brings_back: bool,
+        should_bring_online: bool,
         mut query: impl FnMut(&mut Self, usize) -> Result<T>,
     ) -> Result<T> {
         let mut answer = Err(LabError::new("nobody was asked"));
         wait::poll_slowly(wait::deadline(TIMEOUT * 2), || {
-            let revived = (0..HOSTS.len()).filter(|_| brings_back).try_for_each(|id| self.bring_back(id));
+            let online_result =
+                (0..HOSTS.len()).filter(|_| should_bring_online).try_for_each(|id| self.bring_online(id));
             let primaries = self.primaries();
-            answer = revived.and_then(|()| match primaries.as_slice() {
+            answer = online_result.and_then(|()| match primaries.as_slice() {
                 [primary] => query(self, *primary),
                 _ => Err(LabError::new(format!("{} hosts are primary", primaries.len()))),
             });
-            // Two primaries are allowed only while a guest migrates. With the script, they are an immediate
-            // failure.
+            // Two primaries are allowed only while a guest migrates. With `PairWorkload::RecordScript` there
+            // is no guest, so stop polling and fail.
             answer.is_ok() || (primaries.len() > 1 && self.workload == PairWorkload::RecordScript)
         });
         answer.map_err(|error| self.with_diagnostics(&error))

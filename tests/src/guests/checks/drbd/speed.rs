@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::guest::{move_command, protect};
+use super::guest::{move_command, replicate_guest};
 use crate::guests::Rack;
 use crate::guests::checks::ensure;
 use crate::guests::checks::host_pair::{HOSTS, HostPair, PairWorkload};
@@ -16,16 +16,16 @@ use crate::measure::bench::format_geometric_mean;
 const MANUAL_RESOURCE_CONFIG: &str = "resource hand { net { protocol C; allow-two-primaries yes; } \
     volume 0 { device minor 1; disk /dev/data/hand0; meta-disk internal; } volume 1 { device minor 2; disk /dev/data/hand1; meta-disk internal; } \
     volume 2 { device minor 3; disk /dev/data/hand2; meta-disk internal; } on a { address 10.77.1.1:7789; } on b { address 10.77.1.2:7789; } }";
-/// Turns are short, because the speed of an emulated machine changes within seconds. Each turn compares the
-/// two resources twice, once in each order.
-const WRITE_TURNS: usize = 150;
-const MIGRATION_TURNS: usize = 16;
+/// The number of write comparisons. Each round is short, because the speed of an emulated machine varies
+/// within seconds, and times the two resources twice, once in each order.
+const WRITE_ROUNDS: usize = 150;
+const MIGRATION_COUNT: usize = 16;
 
 pub(in crate::guests::checks) fn measure(rack: &Rack) -> Result<()> {
     let mut pair = HostPair::start(rack, PairWorkload::SingleGuest)?;
-    protect(&mut pair).context("the guest is protected")?;
+    replicate_guest(&mut pair).context("the guest is protected")?;
     set_up_by_hand(&mut pair).context("DRBD is set up by hand")?;
-    // The guest does not write to its second disk.
+    // Add a second disk for the benchmark to overwrite. The guest itself never writes to it.
     run(&mut pair, 0, "palisade guest add-disk shop 16M --yes && virsh -q suspend shop")?;
     compare_writes(&mut pair, "bs=4k count=20")?;
     compare_writes(&mut pair, "bs=1M count=1")?;
@@ -60,12 +60,12 @@ fn set_up_by_hand(pair: &mut HostPair<'_>) -> Result<()> {
 
 fn compare_writes(pair: &mut HostPair<'_>, blocks: &str) -> Result<()> {
     let write_command = format!(
-        "in-debian /bin/sh -ec 'for turn in $(seq {WRITE_TURNS}); do for minor in 102 3 3 102; do dd if=/dev/zero of=/dev/drbd$minor {blocks} oflag=direct,dsync; done; done'"
+        "in-debian /bin/sh -ec 'for turn in $(seq {WRITE_ROUNDS}); do for minor in 102 3 3 102; do dd if=/dev/zero of=/dev/drbd$minor {blocks} oflag=direct,dsync; done; done'"
     );
     let output = run(pair, 0, &write_command)?;
     let seconds = |line: &str| line.split_once("copied, ")?.1.split_once(" s")?.0.parse().ok();
     let times: Vec<f64> = output.lines().filter_map(seconds).collect();
-    ensure(times.len() == 4 * WRITE_TURNS, || format!("`dd` has not told the time of each run: {output}"))?;
+    ensure(times.len() == 4 * WRITE_ROUNDS, || format!("`dd` has not told the time of each run: {output}"))?;
     let ratios: Vec<f64> = times.as_chunks().0.iter().flat_map(|[a, b, c, d]| [a / b, d / c]).collect();
     println!("time of writes with {blocks}, against DRBD by hand: {}", format_geometric_mean(&ratios));
     Ok(())
@@ -74,10 +74,10 @@ fn compare_writes(pair: &mut HostPair<'_>, blocks: &str) -> Result<()> {
 fn compare_migrations(pair: &mut HostPair<'_>) -> Result<()> {
     run(pair, 0, "virsh -q 'resume shop; start hand'")?;
     pair.wait_for(0, "! palisade guest list | grep -q paused")?;
-    let (mut ours, mut by_hand) = (Vec::new(), Vec::new());
-    for (from, to) in [(0, 1), (1, 0)].into_iter().cycle().take(MIGRATION_TURNS) {
+    let (mut managed, mut manual) = (Vec::new(), Vec::new());
+    for (from, to) in [(0, 1), (1, 0)].into_iter().cycle().take(MIGRATION_COUNT) {
         run(pair, from, &move_command(to)?)?;
-        ours.push(downtime(pair, to, "shop")?);
+        managed.push(downtime(pair, to, "shop")?);
         run(pair, to, "drbdadm primary hand")?;
         let destination_uri = format!("qemu+ssh://{}/system", HOSTS.get(to).context("a name")?);
         run(
@@ -87,14 +87,14 @@ fn compare_migrations(pair: &mut HostPair<'_>) -> Result<()> {
                 "virsh -q migrate --live --p2p --persistent hand {destination_uri} && drbdadm secondary hand"
             ),
         )?;
-        by_hand.push(downtime(pair, to, "hand")?);
+        manual.push(downtime(pair, to, "hand")?);
     }
-    println!("pauses: {ours:?}, and by hand {by_hand:?}");
+    println!("pauses: {managed:?}, and by hand {manual:?}");
     // libvirt computes the downtime from the clocks of both hosts. Adding a migration to the one in the
     // opposite direction cancels the offset between the clocks.
-    let there_and_back = |pauses: &[Duration]| pauses.iter().sum::<Duration>();
-    let pairs = ours.chunks(2).map(there_and_back).zip(by_hand.chunks(2).map(there_and_back));
-    let ratios: Vec<f64> = pairs.map(|(ours, by_hand)| ours.div_duration_f64(by_hand)).collect();
+    let total_downtime = |pauses: &[Duration]| pauses.iter().sum::<Duration>();
+    let pairs = managed.chunks(2).map(total_downtime).zip(manual.chunks(2).map(total_downtime));
+    let ratios: Vec<f64> = pairs.map(|(managed, manual)| managed.div_duration_f64(manual)).collect();
     println!("pause of a migration, against `virsh migrate` by hand: {}", format_geometric_mean(&ratios));
     Ok(())
 }

@@ -9,8 +9,8 @@ use crate::guests::checks::host_pair::{HostPair, PairWorkload, check_all_present
 use crate::guests::checks::hypervisor::{ALLOW_SLOW_STARTS_COMMAND, run};
 use crate::lab::error::{Context, Result};
 
-/// The guests in addition to `shop`. Only `shop` can acknowledge writes on the host's console, so these
-/// guests log to files, which are read just before the crash.
+/// The guests other than the main guest, which is named `shop`. Only `shop` can acknowledge writes on the
+/// host's console, so these guests log to files, which are read just before the crash.
 const OTHER_GUESTS: [&str; 2] = ["stock", "wiki"];
 
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
@@ -25,7 +25,7 @@ pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     }
     run(&mut pair, 0, ALLOW_SLOW_STARTS_COMMAND)?;
     await_failover_ready(&mut pair)?;
-    let before = OTHER_GUESTS.map(|name| read_acknowledged(&mut pair, 0, name));
+    let records_before_crash = OTHER_GUESTS.map(|name| read_acknowledged(&mut pair, 0, name));
     pair.switch_off(0)?;
     let begun = Instant::now();
     pair.await_writes_on(1, 1)?;
@@ -34,8 +34,8 @@ pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     }
     println!("all three guests write on the other host after {:.0?}", begun.elapsed());
     pair.check_all_records()?;
-    for (name, before) in OTHER_GUESTS.into_iter().zip(before) {
-        let expected_records = [before?, read_acknowledged(&mut pair, 1, name)?].concat();
+    for (name, records_before_crash) in OTHER_GUESTS.into_iter().zip(records_before_crash) {
+        let expected_records = [records_before_crash?, read_acknowledged(&mut pair, 1, name)?].concat();
         let read = format!("records read $(virsh -q domblklist {name} | grep -o '/dev/drbd[0-9]*')");
         check_all_present(&expected_records, &run(&mut pair, 1, &read)?).context(name)?;
     }
