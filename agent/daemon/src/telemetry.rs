@@ -93,7 +93,7 @@ pub(crate) async fn run(
         published_health: Vec::new(),
         parts_topic: format!("palisade/{}/host/{host}/parts", cluster.name),
         published_parts: None,
-        order_topic: format!("palisade/{}/host/{host}/order", cluster.name),
+        order_answer_topic: format!("palisade/{}/host/{host}/order", cluster.name),
         command_topic: format!("palisade/{}/command", cluster.name),
         orders,
         state_topic,
@@ -112,7 +112,9 @@ pub(crate) async fn run(
 struct TelemetryHandler {
     state_topic: String,
     event_topic: String,
-    order_topic: String,
+    /// The topic on which this host publishes its answers to remote orders.
+    order_answer_topic: String,
+    /// The topic on which remote orders arrive.
     command_topic: String,
     /// The queue for remote orders, or `None` if this host does not accept any.
     orders: Option<mpsc::Sender<Vec<u8>>>,
@@ -162,7 +164,7 @@ impl TelemetryHandler {
             Topic::Health(level) => (format!("{}/{}", self.health_topic, level.name()), true),
             Topic::Parts => (self.parts_topic.clone(), true),
             Topic::Event => (self.event_topic.clone(), false),
-            Topic::Order => (self.order_topic.clone(), false),
+            Topic::Order => (self.order_answer_topic.clone(), false),
         };
         let fits = payload.len() + topic.len() + PACKET_HEADER_BYTES <= palisade_broker::MAX_SENT_BYTES;
         if !fits || client.try_publish(topic, QoS::AtLeastOnce, retain, payload).is_err() {

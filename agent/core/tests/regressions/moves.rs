@@ -206,7 +206,7 @@ fn a_placement_request_counts_only_if_its_sender_refuses_the_workload() {
 }
 
 #[test]
-fn a_move_is_refused_if_no_host_can_take_the_workload() {
+fn a_move_that_this_host_cannot_carry_out_is_refused_or_forwarded() {
     let mut bench = coordinator_with_peers(&unrestricted_cluster(), &[], busy_on(1));
     let current_host = "b".to_owned();
     assert_eq!(
@@ -286,7 +286,7 @@ const SIZED_WORKLOADS: &str = "[[workload]]\nid = 0\nname = \"db\"\nhosts = [\"a
     [[workload]]\nid = 2\nname = \"mail\"\nhosts = [\"b\", \"c\"]\nmemory = \"6GiB\"\nCOMMAND\
     [[workload]]\nid = 3\nname = \"pinned\"\nhosts = [\"a\"]\nmemory = \"1GiB\"\nCOMMAND";
 
-/// If no host has enough memory, the order of `hosts` decides.
+/// A workload goes to a host with enough free memory. If there is none, the order of `hosts` decides.
 #[test]
 fn placement_prefers_a_host_with_enough_free_memory() {
     for (memory, expected) in [

@@ -71,7 +71,7 @@ async fn off_ends_the_servers_sessions_and_on_restores_the_server() {
 /// SAFE-4: a server that an operator has put into maintenance keeps its existing sessions.
 #[tokio::test]
 #[ignore = "needs haproxy"]
-async fn safe_4_server_with_a_session_does_not_read_off() {
+async fn safe_4_server_with_a_session_is_not_reported_as_off() {
     let balancer = start_balancer().await;
     let mut device = balancer.device("b", HOST_B);
     let (mut client, _) = balancer.client().await;
@@ -89,7 +89,7 @@ async fn safe_4_server_with_a_session_does_not_read_off() {
 /// SAFE-4: a connection that waits in a server's queue can still reach the server during maintenance.
 #[tokio::test]
 #[ignore = "needs haproxy"]
-async fn safe_4_server_does_not_read_off_until_its_queue_is_empty() {
+async fn safe_4_server_is_not_reported_as_off_until_its_queue_is_empty() {
     let balancer = start_balancer().await;
     let mut device = device_for_backend("stuck", balancer.socket().display(), "b", HOST_B);
     let (mut first, _) = Balancer::client_at(balancer.queue).await;
@@ -146,7 +146,7 @@ async fn safe_4_off_requires_two_consecutive_readings_without_a_session() {
 
 #[tokio::test]
 #[ignore = "needs haproxy"]
-async fn server_disabled_in_the_configuration_reads_off_and_can_be_enabled() {
+async fn server_disabled_in_the_configuration_is_reported_as_off_and_can_be_enabled() {
     let balancer = start_balancer().await;
     let mut device = balancer.device("c", HOST_C);
     assert_eq!(read_state(&mut device).await, DeviceReading::Off);

@@ -82,7 +82,7 @@ async fn check_power_cycle(options: &[&str]) {
 /// SAFE-4: a paused VM can be resumed where it stopped, so it does not count as off.
 #[tokio::test]
 #[ignore = "needs qemu-system-x86"]
-async fn safe_4_paused_vm_reads_on_until_it_is_switched_off() {
+async fn safe_4_paused_vm_is_reported_as_on_until_it_is_switched_off() {
     let dir = TempDir::new().unwrap();
     let (_vm, socket) = start_qemu(&dir).await;
     let mut device = qmp_driver(&socket, UUID);

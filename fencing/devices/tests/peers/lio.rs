@@ -354,7 +354,7 @@ async fn lio_on_restores_the_passwords_and_settings_of_the_acl() {
 /// "off".
 #[tokio::test]
 #[ignore = "at a LIO: cargo lab guests lun"]
-async fn lio_safe_4_target_does_not_read_off_while_the_initiator_may_have_access() {
+async fn lio_safe_4_target_is_not_reported_as_off_while_the_initiator_may_have_access() {
     let mut lio = LioTarget::reset();
     let mut device = lio.device(INITIATOR_B);
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
@@ -438,7 +438,7 @@ async fn assert_off_refused(device: &mut LunDriver, message: &str) {
 /// until that write has finished. This also holds if the off command was cancelled in the meantime.
 #[tokio::test]
 #[ignore = "at a LIO: cargo lab guests lun"]
-async fn lio_safe_4_target_does_not_read_off_while_a_write_is_pending() {
+async fn lio_safe_4_target_is_not_reported_as_off_while_a_write_is_pending() {
     let mut lio = LioTarget::reset();
     // Move LUN 0 of host b to a file system that the test can freeze.
     lio.sh(&format!(
@@ -471,7 +471,7 @@ async fn lio_safe_4_target_does_not_read_off_while_a_write_is_pending() {
 /// not report "off" until that session has ended.
 #[tokio::test]
 #[ignore = "at a LIO: cargo lab guests lun"]
-async fn lio_safe_4_target_does_not_read_off_while_an_earlier_login_is_pending() {
+async fn lio_safe_4_target_is_not_reported_as_off_while_an_earlier_login_is_pending() {
     let lio = LioTarget::reset();
     let mut device = lio.device(INITIATOR_B);
     let login = Session::begin_login(&lio.unit, INITIATOR_B, 1).unwrap();

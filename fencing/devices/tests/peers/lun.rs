@@ -191,7 +191,7 @@ async fn off_ends_only_the_victims_sessions_and_on_restores_access() {
 /// "off".
 #[tokio::test]
 #[ignore = "needs root, openssh-server and tgt"]
-async fn safe_4_target_does_not_read_off_while_the_initiator_may_have_access() {
+async fn safe_4_target_is_not_reported_as_off_while_the_initiator_may_have_access() {
     let lab = Lab::new();
     let daemon = start_tgtd(&lab);
     let mut device = lun_driver(&lab.ssh_settings(), "tgt", INITIATOR_B);
@@ -265,7 +265,7 @@ impl Drop for FreezeGuard<'_> {
 /// until that write has finished.
 #[tokio::test]
 #[ignore = "needs root, openssh-server and tgt"]
-async fn safe_4_target_does_not_read_off_while_a_write_is_pending() {
+async fn safe_4_target_is_not_reported_as_off_while_a_write_is_pending() {
     let lab = Lab::new();
     let path = lab.dir.path().display();
     // The LUN gets its own file system, so that the test can freeze it. The mount is visible only to the

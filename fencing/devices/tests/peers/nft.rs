@@ -107,7 +107,7 @@ async fn block_also_applies_to_translated_addresses() {
 /// off command repairs the table.
 #[tokio::test]
 #[ignore = "needs root, openssh-server and nftables"]
-async fn safe_4_manually_changed_table_does_not_read_off() {
+async fn safe_4_off_is_not_reported_with_manually_changed_table() {
     let lab = Lab::new();
     let mut device = victim_driver(&lab);
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));

@@ -137,7 +137,7 @@ async fn chassis_failure_is_reported_as_refused() {
 
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn safe_4_host_reads_on_if_the_bmc_acknowledges_off_without_acting() {
+async fn safe_4_host_is_reported_as_on_if_the_bmc_acknowledges_off_without_acting() {
     for (bmc, suite) in start_all_bmcs() {
         let mut device = bmc.device(suite);
         bmc.knob("lie", "");

@@ -106,7 +106,7 @@ async fn safe_4_off_requires_reverse_path_filtering() {
 /// off command repairs the driver's own routes and rule, but fails if a foreign rule takes precedence.
 #[tokio::test]
 #[ignore = "needs root, openssh-server and nftables"]
-async fn safe_4_manually_changed_routes_do_not_read_off() {
+async fn safe_4_off_is_not_reported_with_manually_changed_routes() {
     let lab = lab_with_rp_filter(1);
     let mut device = route_driver(&lab.ssh_settings(), &["10.0.0.2", "10.0.0.3"]);
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
@@ -139,7 +139,7 @@ async fn safe_4_manually_changed_routes_do_not_read_off() {
 /// priority number, or has the same number and was added first.
 #[tokio::test]
 #[ignore = "needs root, openssh-server and nftables"]
-async fn safe_4_earlier_rule_for_one_type_of_service_does_not_read_off() {
+async fn safe_4_off_is_not_reported_with_earlier_rule_for_one_type_of_service() {
     for priority in [5, 10] {
         let lab = lab_with_rp_filter(1);
         let mut device = route_driver(&lab.ssh_settings(), &["10.0.0.2"]);
@@ -177,7 +177,7 @@ async fn safe_4_earlier_rule_for_one_type_of_service_does_not_read_off() {
 /// fall through to the main table.
 #[tokio::test]
 #[ignore = "needs root, openssh-server and nftables"]
-async fn safe_4_route_for_only_one_type_of_service_does_not_read_off() {
+async fn safe_4_off_is_not_reported_with_route_for_only_one_type_of_service() {
     let lab = lab_with_rp_filter(1);
     let mut device = route_driver(&lab.ssh_settings(), &["10.0.0.2"]);
     let tos_arrives =

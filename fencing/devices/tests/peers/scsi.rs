@@ -386,7 +386,7 @@ async fn lio_off_blocks_all_paths_of_only_the_targeted_incarnation() {
 
 #[tokio::test]
 #[ignore = "needs LIO: `cargo lab guests scsi` runs it"]
-async fn lio_host_does_not_read_off_while_one_path_has_a_key() {
+async fn lio_host_is_not_reported_as_off_while_one_path_has_a_key() {
     let units = lio_units();
     clear_registrations(&units);
     let a = Host::new("a", &units, 1);

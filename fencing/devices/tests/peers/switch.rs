@@ -105,7 +105,7 @@ async fn port_is_disabled_and_enabled_with_each_kind_of_login() {
 /// port is reported as on, so that an on command succeeds even while the host behind it is still down.
 #[tokio::test]
 #[ignore = "needs root and snmpd"]
-async fn safe_4_enabled_port_without_a_link_reads_on() {
+async fn safe_4_enabled_port_without_a_link_is_reported_as_on() {
     let _switch = start_switch().await;
     let mut far_end_driver = port_driver(SNMPD_ADDRESS, "far1", "host-c", &community_login("writer"));
     assert_eq!(run(&mut far_end_driver, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));

@@ -87,7 +87,7 @@ fn a_host_that_is_already_off_costs_no_budget() {
 }
 
 #[test]
-fn every_device_of_a_level_must_read_off() {
+fn every_device_of_a_level_must_report_off() {
     let mut fence = Fence::new(victim(), plan(&[&[1, 2]]), Time(0));
     let off_orders = [fence.poll_order(Time(0)).unwrap(), fence.poll_order(Time(0)).unwrap()];
     assert_eq!(off_orders.map(|order| order.device), [DeviceId(1), DeviceId(2)], "both at once");

@@ -84,7 +84,7 @@ impl Engine {
         if view.iter().any(|connected| connected.host == member.host) {
             return false;
         }
-        let join_deadline = self.counted_since(member).after(self.timing().join_timeout);
+        let join_deadline = self.join_timeout_start(member).after(self.timing().join_timeout);
         if self.now < join_deadline && self.is_heard_joining(member) {
             return false;
         }
@@ -110,7 +110,7 @@ impl Engine {
             && !self.is_heard_joining(member)
             && !mutant::is_active(Mutant::FenceNeverHeardMemberImmediately);
         if may_have_missed_announcement {
-            hold_start = hold_start.max(Some(self.counted_since(member)));
+            hold_start = hold_start.max(Some(self.join_timeout_start(member)));
         }
         Some(hold_start?.after(self.timing().restart_hold))
     }
@@ -184,14 +184,14 @@ impl Engine {
     }
 
     /// Returns since when this process has counted `member` as a voter.
-    fn counted_since(&self, member: Incarnation) -> Time {
-        self.peers.counted_since(member).unwrap_or(self.started_at)
+    fn join_timeout_start(&self, member: Incarnation) -> Time {
+        self.peers.join_timeout_start(member).unwrap_or(self.started_at)
     }
 
     /// Returns when `member` left the view. If it was never in it, this is when we began to count it as a
     /// voter.
     pub(super) fn member_lost_at(&self, member: Incarnation) -> Time {
-        self.quorum.outside_since(member).unwrap_or_else(|| self.counted_since(member))
+        self.quorum.outside_since(member).unwrap_or_else(|| self.join_timeout_start(member))
     }
 
     /// Whether the host of `victim` has come back as another incarnation.

@@ -156,7 +156,7 @@ impl Engine {
             verified_firewall_blocks,
             view: self.quorum.view().iter().copied().collect(),
             recently_heard: self.advertised_heard_peers(),
-            echoes: self.peers.all().filter_map(|peer| peer.last_received_echo).collect(),
+            echoes: self.peers.all().filter_map(|peer| peer.echo_to_send).collect(),
             grants: self.advertised_votes().collect(),
             cold_start_lock: self.cold_start.lock(),
             busy_workloads: self.busy_workloads(),
@@ -226,7 +226,7 @@ impl Engine {
         let may_vote = self.is_admitted() || mutant::is_active(Mutant::VoteBeforeAdmission);
         self.peers.all().filter_map(move |peer| {
             let grant = peer.last_grant?;
-            let echo = peer.last_received_echo?;
+            let echo = peer.echo_to_send?;
             if may_vote && echo.sender == grant.grantee { Some(grant) } else { None }
         })
     }

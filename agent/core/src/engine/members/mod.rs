@@ -41,7 +41,8 @@ use palisade_config::Cluster;
 pub(crate) struct Peer {
     /// The sender and seq of the last heartbeat received, whether it was accepted or not. This host echoes
     /// them in its own heartbeats.
-    pub(crate) last_received_echo: Option<HeartbeatEcho>,
+    #[serde(rename = "last_received_echo")]
+    pub(crate) echo_to_send: Option<HeartbeatEcho>,
     pub(crate) last_accepted: Option<AcceptedHeartbeat>,
     /// The lowest seq of this host that an unknown incarnation of the peer must echo to be accepted.
     min_fresh_seq: Seq,
@@ -153,9 +154,9 @@ impl Peers {
         }
     }
 
-    /// Returns since when this process has counted `voter`, or `None` if the voter was restored from the
-    /// state of an earlier process.
-    pub(crate) fn counted_since(&self, voter: Incarnation) -> Option<Time> {
+    /// Returns when the `join_timeout` of `voter` began, or `None` if the voter was restored from the state
+    /// of an earlier process.
+    pub(crate) fn join_timeout_start(&self, voter: Incarnation) -> Option<Time> {
         self.joining_since.get(&voter).copied()
     }
 

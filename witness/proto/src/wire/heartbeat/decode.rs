@@ -28,7 +28,11 @@ use crate::{
     MAX_WORKLOADS, Seq, WorkloadId, WorkloadSet,
 };
 
-/// Reads a heartbeat. `from` and `seq` come from the sealed header.
+/// Reads a heartbeat of a version up to `STANDBY_VERSION` (14). The module `storage_loss` reads later
+/// versions, which wrap such a heartbeat. `from` and `seq` come from the sealed header.
+///
+/// A sender uses the oldest version that can hold its data. A heartbeat is therefore invalid if the section that
+/// its version adds is empty. Each section has one error, which covers both an empty and a malformed section.
 pub(in crate::wire) fn decode_up_to_version_14(
     from: Incarnation,
     seq: Seq,
@@ -41,7 +45,7 @@ pub(in crate::wire) fn decode_up_to_version_14(
     let (body, rest): (Body<'_>, _) = decode_prefix(rest)?;
     let sections = SectionReader { version, rest }.read_all()?;
 
-    check_versions_2_to_4(version, &sections)?;
+    check_early_sections(version, &sections)?;
     let known_workloads = decode_workloads(sections.known_workloads, MessageField::KnownWorkloads)?;
     if version == KNOWN_WORKLOADS_VERSION && known_workloads.is_empty() {
         return Err(DecodeError::MissingKnownWorkloads);
@@ -99,7 +103,7 @@ impl<'a> SectionReader<'a> {
 }
 
 /// Rejects a heartbeat of version 2, 3 or 4 if the section that this version adds is empty.
-fn check_versions_2_to_4(version: u8, sections: &Sections<'_>) -> Result<(), DecodeError> {
+fn check_early_sections(version: u8, sections: &Sections<'_>) -> Result<(), DecodeError> {
     if version == PEER_FIREWALL_VERSION && sections.firewall.blocks == 0 {
         return Err(if sections.firewall.verified_blocks == 0 {
             DecodeError::MissingFirewallBlocks

@@ -483,7 +483,7 @@ impl Engine {
         let left_view_at = self.quorum.outside_since(victim);
         // This process saw the victim neither join nor drop out, so it relies on what the previous process
         // saved.
-        if left_view_at.is_none() && self.peers.counted_since(victim).is_none() {
+        if left_view_at.is_none() && self.peers.join_timeout_start(victim).is_none() {
             return !self.fences.power.lost_before_restart.contains(&victim);
         }
 

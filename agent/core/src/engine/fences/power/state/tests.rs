@@ -51,7 +51,7 @@ fn a_power_on_is_owed_only_if_the_order_may_have_cut_the_power() {
 }
 
 #[test]
-fn a_power_on_is_owed_if_the_host_reads_on_after_the_power_off_order() {
+fn a_power_on_is_owed_if_the_host_is_reported_as_on_after_the_power_off_order() {
     for (requested_at, is_owed) in [(Time(999), false), (SENT_AT, true)] {
         let mut power = host_with_pending_order(DeviceReading::Off);
         power.note_device_reads_on(BMC, requested_at, Time(1_100));
@@ -60,7 +60,7 @@ fn a_power_on_is_owed_if_the_host_reads_on_after_the_power_off_order() {
 }
 
 #[test]
-fn a_host_may_lose_power_again_until_it_reads_on_after_the_order_expires() {
+fn a_host_may_lose_power_again_until_it_is_reported_as_on_after_the_order_expires() {
     let mut power = host_with_pending_order(DeviceReading::On);
     power.note_proven_off(Time(0), Time(2_000));
     assert_eq!(power.state, HostPowerState::PowerOnDue(Time(2_000)));
