@@ -45,7 +45,7 @@ const THREADS: u32 = 10;
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs `count` drills with a broken service, each followed by one with a healthy service. The faults are
-/// used in order, starting at index `first`.
+/// used in order, starting at index `first_fault`.
 ///
 /// # Errors
 /// A broken service passed, or a healthy one did not. With `is_exact`, also if the reported outage differs

@@ -36,8 +36,8 @@ pub fn check(lab: &Lab, observer: &str, state: &ExpectedState) -> Result<()> {
     if matches_state(state, observer, &report) { Ok(()) } else { Err(LabError::new(output)) }
 }
 
-/// Whether `alarm_json`, a journal record or an entry of `alarm_codes`, matches `alarm`. `message` is the alarm's
-/// human-readable text.
+/// Whether `alarm_json`, a journal record or an entry of `alarm_codes`, matches `alarm`. `message` is the
+/// alarm's human-readable text.
 #[must_use]
 pub fn matches_alarm(alarm: &ExpectedAlarm, alarm_json: &Value, message: &str) -> bool {
     let subject = field(alarm_json, "about").as_object();

@@ -78,8 +78,8 @@ pub(super) fn check_repeatedly_with_itco(rack: &Rack) -> Result<()> {
     run_rounds(&mut start_upgraded_host(rack, &ITCO)?, &ITCO, 30)
 }
 
-/// Starts a host, and lets its watchdog pass `palisade check watchdog`. If `previous_release_dir` is given, the programs
-/// in that folder then replace the current ones until the next boot.
+/// Starts a host, and lets its watchdog pass `palisade check watchdog`. If `previous_release_dir` is given,
+/// the programs in that folder then replace the current ones until the next boot.
 fn start_host_with_verified_watchdog(
     rack: &Rack,
     chip: &WatchdogChip,

@@ -96,7 +96,7 @@ pub(in super::super) fn returned_before_power_off(host: &str, delay_ms: i64) -> 
     )
 }
 
-/// Says which devices confirmed the power-off, and when. `failed` comes from [`after_failures`].
+/// Says which devices confirmed the power-off, and when. `failures_text` comes from [`after_failures`].
 pub(in super::super) fn confirmed_off(
     devices: &[String],
     delay_ms: i64,

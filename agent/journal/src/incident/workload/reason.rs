@@ -35,8 +35,8 @@ pub(super) enum ChangeReason<'a> {
     },
     /// An incident ended the workloads of the host.
     HostIncident(Box<ExplainedIncident>),
-    /// No record shows the reason. `is_first_start` means that the cluster had just formed, and was starting its
-    /// workloads.
+    /// No record shows the reason. `is_first_start` means that the cluster had just formed, and was starting
+    /// its workloads.
     Unknown { is_first_start: bool },
 }
 

@@ -100,8 +100,8 @@ impl HostPair<'_> {
     }
 
     /// Retries until there is exactly one primary and `query` succeeds on it. Retries are needed because a
-    /// host may still be fenced for the previous fault. With `should_bring_online`, each attempt first reconnects or
-    /// boots both hosts.
+    /// host may still be fenced for the previous fault. With `should_bring_online`, each attempt first
+    /// reconnects or boots both hosts.
     fn on_primary<T>(
         &mut self,
         should_bring_online: bool,
