@@ -79,7 +79,8 @@ fn address_rows(status: &Status) -> Vec<AddressRow<'_>> {
             let host = if is_held_locally {
                 Some(status.host.as_str())
             } else {
-                peer_running_workload(status, workload).filter(|host| status.is_address_used_on(address, host))
+                peer_running_workload(status, workload)
+                    .filter(|host| status.is_address_used_on(address, host))
             };
             rows.push(AddressRow {
                 address: address.ip,

@@ -109,8 +109,11 @@ fn describe_last_check(status: &Status, host: &Host, device: &Device) -> String 
 /// two separate sequences of levels.
 fn describe_trigger(devices: &[&Device], device: &Device) -> &'static str {
     let is_power_device = |device: &Device| device.effect == FenceEffect::Power;
-    let first_level =
-        devices.iter().filter(|other| is_power_device(other) == is_power_device(device)).map(|other| other.level).min();
+    let first_level = devices
+        .iter()
+        .filter(|other| is_power_device(other) == is_power_device(device))
+        .map(|other| other.level)
+        .min();
     if first_level != Some(device.level) {
         return "if the previous level fails";
     }

@@ -113,7 +113,8 @@ fn inputs_for_journal_file(path: &Path) -> io::Result<Option<ReplayInputs>> {
             // of that incarnation are not needed.
             let starts_before_first_record =
                 head.engine_time_ms <= period.first.saturating_sub(max_clock_difference_ms(period.first));
-            covering_segments.retain(|(_, other)| !(starts_before_first_record && std::ptr::eq(*other, period)));
+            covering_segments
+                .retain(|(_, other)| !(starts_before_first_record && std::ptr::eq(*other, period)));
             covering_segments.push((path, period));
         }
     }

@@ -52,8 +52,10 @@ pub(super) fn run(options: &Options) -> CommandResult {
     let hosts = HostConnections::connect_available(from_cluster(current_config.cluster())?)?;
     let is_cluster_running = gather(&hosts, [])?.iter().any(|host| host.is_agent_running);
     let runs_on = if is_cluster_running { current_host(name)? } else { None };
-    let standalone_host =
-        hosts.all().iter().find(|host| Some(&host.name) == runs_on.as_ref() && can_run_without_cluster(workload));
+    let standalone_host = hosts
+        .all()
+        .iter()
+        .find(|host| Some(&host.name) == runs_on.as_ref() && can_run_without_cluster(workload));
 
     print(&format!("cluster.toml changes on every host:\n{config_diff}"));
     print(&describe_consequences(workload, standalone_host.map(|host| host.name.as_str())));

@@ -230,7 +230,11 @@ impl<'a> DirectFence<'a> {
         FencePlan {
             effect,
             levels: levels.values().map(plan_level).collect(),
-            start_mode: if all_have_fast_read { FenceStartMode::ReadFirst } else { FenceStartMode::CutAtOnce },
+            start_mode: if all_have_fast_read {
+                FenceStartMode::ReadFirst
+            } else {
+                FenceStartMode::CutAtOnce
+            },
             // Powering the host on again is left to the cluster or the operator.
             after_off: AfterFence::StayOff,
             order_deadline: self.cluster.timing.order_deadline,

@@ -87,7 +87,11 @@ impl<'a> SurveyedGuest<'a> {
         }
         let no_processor_is_compatible = self.migration_targets().next().is_some()
             && self.migration_targets().all(|target| target.is_incompatible_with(&self.guest.domain));
-        if no_processor_is_compatible && self.absent_hosts.is_empty() { Some(INCOMPATIBLE_CPU_REASON) } else { None }
+        if no_processor_is_compatible && self.absent_hosts.is_empty() {
+            Some(INCOMPATIBLE_CPU_REASON)
+        } else {
+            None
+        }
     }
 
     /// Fails with the reason if the guest's storage does not allow a failover.
@@ -282,7 +286,11 @@ impl<'a> GuestAddPlan<'a> {
     ) -> Selection<'a, 'g> {
         let is_explicitly_requested = !options.names.is_empty();
         if definitions.is_empty() {
-            let note = if is_explicitly_requested { Some(format!("{name} is in cluster.toml already")) } else { None };
+            let note = if is_explicitly_requested {
+                Some(format!("{name} is in cluster.toml already"))
+            } else {
+                None
+            };
             return Selection::Skip(note);
         }
 
