@@ -118,8 +118,6 @@ if [ "$what" = system ]; then
     need systemd-nspawn systemd-container
     # The page, in a real browser.
     need chromium chromium
-    need node nodejs
-    need npm npm
 fi
 
 # It is built while packages are installed, if there is something to build with: the one takes processors, the other the disk.
@@ -148,7 +146,7 @@ target() {
     rustup target add "$1"
 }
 target "$(uname -m)-unknown-linux-musl"
-[ "$what" = tests ] || target thumbv7em-none-eabihf
+[ "$what" = tests ] || target x86_64-unknown-none
 
 "$here/peers/install.sh"
 [ "$what" = tests ] || sh "$here/page/install.sh"

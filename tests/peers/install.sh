@@ -13,7 +13,7 @@ sh "$here/../packages.sh" peers "$(/usr/bin/python3 -c 'import sysconfig; print(
 # Its programs name this path, which has to outlive the checkout.
 mkdir -p "$venv"
 venv=$(cd "$venv" && pwd -P)
-wanted="pyghmi==1.6.19 sushy-tools==2.2.0"
+wanted="pyghmi==1.6.20 sushy-tools==2.2.0"
 stamp="$wanted, $(/usr/bin/python3 --version)"
 exec 9<"$venv"
 flock 9

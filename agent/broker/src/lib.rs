@@ -86,8 +86,9 @@ impl SessionSettings {
     }
 
     /// Logs in once without retrying, so that a command can report why the login fails.
+    #[expect(clippy::result_large_err, reason = "the error type is rumqttc's")]
     pub async fn test_login(&self) -> Result<(), ConnectionError> {
-        let (_, mut connection) = self.new_connection(DEFAULT_MAX_RECEIVED_BYTES);
+        let (_client, mut connection) = self.new_connection(DEFAULT_MAX_RECEIVED_BYTES);
         // The first event is the broker's answer to the login.
         connection.poll().await.map(drop)
     }

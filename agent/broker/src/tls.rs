@@ -102,6 +102,7 @@ fn builder_trusting(
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, rustls::Error> {
     let mut roots = RootCertStore::empty();
     cas.into_iter().try_for_each(|ca| roots.add(ca))?;
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange, but is our only crypto library")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     Ok(builder.with_root_certificates(roots))

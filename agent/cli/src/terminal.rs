@@ -117,7 +117,7 @@ fn read_line() -> Result<Zeroizing<Vec<u8>>, CommandError> {
                 return Err(CommandError::failed("standard input ended before all questions were answered"));
             }
             Ok(0) => return Ok(line),
-            Ok(_) if *byte == [b'\n'] => return Ok(line),
+            Ok(_) if *byte == *b"\n" => return Ok(line),
             Ok(_) => line.extend_from_slice(&*byte),
             Err(nix::Error::EINTR) => {}
             Err(error) => return Err(CommandError::failed(format!("standard input: {error}"))),

@@ -55,7 +55,6 @@ const _: () = assert!(
 
 /// The entry point of `palisade-agent`. The only argument is either the absolute path of the configuration
 /// file, or `feed-watchdog`, which runs the helper process that feeds the hardware watchdog.
-#[must_use]
 pub fn main() -> ExitCode {
     palisade_os::disable_core_dumps();
     let mut arguments = std::env::args_os().skip(1);

@@ -68,7 +68,6 @@ fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
 /// The entry point of `palisade-jobs`. Without arguments, the program runs the scheduler. `run NAME` runs one
 /// job now, and `push ID` runs one step of `palisade push`. `clients` runs a drill's clients on a machine
 /// outside the cluster.
-#[must_use]
 pub fn main() -> ExitCode {
     if let Some(exit_code) = sandbox::run_if_sandbox_process() {
         return exit_code;

@@ -224,7 +224,6 @@ impl SavedReplicaFile {
 }
 
 /// Runs DRBD's `fence-peer` handler, which waits until the resource may continue without its peer.
-#[must_use]
 pub fn fence_peer(resource: &str) -> ExitCode {
     ExitCode::from(drbd::fence_peer(resource))
 }

@@ -120,7 +120,12 @@ impl TlsIdentity {
         }
         // SAFE-6 (no secrets in logs): the parser's error is discarded, because it may quote the key.
         let key = PrivateKeyDer::from_pem_slice(without_bom(&self.key)).map_err(|_| INVALID_KEY_MESSAGE)?;
-        let server = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        #[expect(
+            deprecated,
+            reason = "ring has no post-quantum key exchange, but is our only crypto library"
+        )]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let server = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key));
         match server {

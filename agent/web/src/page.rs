@@ -33,9 +33,9 @@ use axum::Router;
 use axum::extract::{FromRequestParts, Query};
 use axum::http::header;
 use axum::http::request::Parts;
-use axum::response::{Html, IntoResponse, Response};
+use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 use palisade_config::OrderKind;
 use palisade_os::sync::lock;
 use palisade_os::time::duration_ms;
@@ -129,8 +129,8 @@ struct Page {
     /// narrow tab.
     title: String,
     /// The bar at the top, with the navigation and the source of the data.
-    header: Markup,
-    main: Markup,
+    header: Html,
+    main: Html,
 }
 
 /// Shows the overview of one cluster. If the server monitors many clusters and the URL selects none, shows
@@ -156,7 +156,7 @@ impl PageRequest {
     fn page(
         &self,
         tab: Tab,
-        content: impl FnOnce(&ClusterView<'_>, Option<&str>) -> Result<(String, Markup), RequestError>,
+        content: impl FnOnce(&ClusterView<'_>, Option<&str>) -> Result<(String, Html), RequestError>,
     ) -> Result<Page, RequestError> {
         let clusters = lock(&self.app.clusters);
         let view = clusters.view(self.cluster.as_deref(), Instant::now())?;
@@ -198,11 +198,11 @@ impl PageRequest {
         format!("{url}{separator}cluster={}", url_encode(cluster))
     }
 
-    fn host_link(&self, name: &str) -> Markup {
+    fn host_link(&self, name: &str) -> Html {
         html! { a href=(self.link(&format!("/hosts/{}", url_encode(name)))) { (name) } }
     }
 
-    fn workload_link(&self, name: &str) -> Markup {
+    fn workload_link(&self, name: &str) -> Html {
         html! { a href=(self.link(&format!("/workloads/{}", url_encode(name)))) { (name) } }
     }
 
@@ -214,7 +214,7 @@ impl PageRequest {
     /// Renders a link to the confirmation page of an order, or nothing if the user may not give the order.
     ///
     /// `arguments` is the order's URL-encoded subject, optionally followed by more query parameters.
-    fn order_link(&self, kind: OrderKind, arguments: &str, label: &str) -> Markup {
+    fn order_link(&self, kind: OrderKind, arguments: &str, label: &str) -> Html {
         let is_dangerous = [OrderKind::Confirm, OrderKind::Fence].contains(&kind);
         html! {
             @if self.may_give(kind) {
@@ -223,11 +223,11 @@ impl PageRequest {
         }
     }
 
-    fn order_button_row(&self, offers: &[OfferedOrder]) -> Markup {
+    fn order_button_row(&self, offers: &[OfferedOrder]) -> Html {
         html! { p.act.offers { (self.order_buttons(offers)) } }
     }
 
-    fn order_buttons(&self, offers: &[OfferedOrder]) -> Markup {
+    fn order_buttons(&self, offers: &[OfferedOrder]) -> Html {
         let arguments = |offer: &OfferedOrder| {
             if offer.target_host.is_empty() {
                 url_encode(&offer.subject)
@@ -238,7 +238,7 @@ impl PageRequest {
         html! { @for offer in offers { (self.order_link(offer.kind, &arguments(offer), &offer.label)) } }
     }
 
-    fn body(&self, page: &Page, refresh: Refresh) -> Markup {
+    fn body(&self, page: &Page, refresh: Refresh) -> Html {
         html! {
             header.top { a.skip href="#main" { "Skip to the content" } (page.header) }
             main #main { (page.main) }
@@ -268,7 +268,7 @@ enum Refresh {
 }
 
 /// Wraps `body` in a complete HTML document.
-fn document(address: &PageAddress, title: &str, body: &Markup, refresh: Refresh) -> Response {
+fn document(address: &PageAddress, title: &str, body: &Html, refresh: Refresh) -> Response {
     let markup = html! {
         (DOCTYPE)
         html lang="en" {
@@ -287,7 +287,7 @@ fn document(address: &PageAddress, title: &str, body: &Markup, refresh: Refresh)
             body { (body) }
         }
     };
-    Html(markup.into_string()).into_response()
+    axum::response::Html(markup.into_string()).into_response()
 }
 
 /// Renders an error, or the login form for an authentication error. The user may not be logged in, so this

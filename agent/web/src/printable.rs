@@ -1,7 +1,7 @@
 //! Renders drill reports and plans as self-contained HTML files, which can be printed or read without a
 //! server.
 
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 use palisade_client::drills::Drill;
 use palisade_client::plans::PrintablePlan;
 
@@ -35,7 +35,7 @@ pub fn render_plan(cluster: &str, plan: &PrintablePlan, generated_at: &str) -> S
     )
 }
 
-fn document(title: &str, generated_at: &str, main: &Markup) -> String {
+fn document(title: &str, generated_at: &str, main: &Html) -> String {
     let markup = html! {
         (DOCTYPE)
         html lang="en" {
@@ -43,7 +43,7 @@ fn document(title: &str, generated_at: &str, main: &Markup) -> String {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width";
                 title { (title) }
-                style { (PreEscaped(include_str!("../assets/page.css"))) }
+                style { (Html::from_already_escaped_const(include_str!("../assets/page.css"))) }
             }
             body { header.top { strong { (title) } span.quiet { "made at " (generated_at) } } main { (main) } }
         }

@@ -19,6 +19,7 @@ use tokio_rustls::client::TlsStream;
 /// Fails if the name is invalid or the handshake fails.
 pub async fn connect(stream: TcpStream, name: &str) -> io::Result<TlsStream<TcpStream>> {
     let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange, but is our only crypto library")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()

@@ -53,7 +53,6 @@ const _: () = assert!(
 );
 
 /// Runs the program, and returns its exit status.
-#[must_use]
 pub fn main() -> ExitCode {
     disable_core_dumps();
     log::init();

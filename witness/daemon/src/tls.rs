@@ -53,6 +53,10 @@ impl TlsClientConfig {
         for certificate in parse_certificates(&pem.ca).map_err(|message| (TlsFileKind::Ca, message))? {
             roots.add(certificate).map_err(|error| (TlsFileKind::Ca, error.to_string()))?;
         }
+        #[expect(
+            deprecated,
+            reason = "ring has no post-quantum key exchange, but is our only crypto library"
+        )]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder = ClientConfig::builder_with_details(provider, Arc::new(clock))
             .with_safe_default_protocol_versions()

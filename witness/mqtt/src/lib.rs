@@ -7,6 +7,8 @@
 //!
 //! The caller decides what to publish, and when to reconnect.
 
+#![expect(clippy::result_large_err, reason = "the error type is rumqttc's, and ends the connection")]
+
 mod connect_race;
 mod dns_cache;
 #[cfg(feature = "tls")]

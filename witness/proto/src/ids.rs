@@ -182,8 +182,8 @@ impl WorkloadSet {
     #[must_use]
     pub fn to_bytes(&self) -> [u8; MAX_WORKLOADS / 8] {
         let mut bytes = [0; MAX_WORKLOADS / 8];
-        for (chunk, word) in bytes.chunks_exact_mut(8).zip(self.0) {
-            chunk.copy_from_slice(&word.to_le_bytes());
+        for (chunk, word) in bytes.as_chunks_mut().0.iter_mut().zip(self.0) {
+            *chunk = word.to_le_bytes();
         }
         bytes
     }

@@ -28,7 +28,7 @@ fn parse_golden(text: &str) -> Vec<u8> {
         .flat_map(|line| line.split('#').next().unwrap().chars().filter(|digit| !digit.is_whitespace()))
         .map(|digit| u8::try_from(digit.to_digit(16).unwrap()).unwrap())
         .collect();
-    digits.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]).collect()
+    digits.as_chunks().0.iter().map(|[high, low]| high << 4 | low).collect()
 }
 
 fn to_hex(bytes: &[u8]) -> String {

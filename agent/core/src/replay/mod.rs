@@ -64,7 +64,9 @@ impl StepOutcome {
             has_actions = true;
             buffer.clear();
             // Serialising plain data cannot fail. If it did, a placeholder byte would be hashed instead.
-            buffer = postcard::to_extend(action, buffer).unwrap_or_else(|_| vec![u8::MAX]);
+            if postcard::to_extend(action, &mut buffer).is_err() {
+                buffer = vec![u8::MAX];
+            }
             hasher.update(&buffer);
             if let EngineAction::Record { event, .. } = action {
                 events.push(Event::clone(event));

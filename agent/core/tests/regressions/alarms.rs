@@ -448,7 +448,7 @@ fn the_status_shows_the_age_of_alarms_drains_and_outages() {
     assert_eq!(status.hosts[2].drained_for_ms, Some(9_000));
     assert_eq!(status.alarm_codes[0].active_for_ms, Some(9_000), "{:?}", status.alarm_codes);
 
-    let bytes = postcard::to_allocvec(&ages).unwrap();
+    let bytes = postcard::to_vec(&ages).unwrap();
     let mut restored_ages = postcard::from_bytes::<StateAges>(&bytes).unwrap().resumed(Time(bench.now));
     let mut status_without_alarms = Status { alarms: vec![], alarm_codes: vec![], ..status };
     restored_ages.update_status(&mut status_without_alarms, Time(bench.now));

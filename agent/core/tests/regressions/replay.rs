@@ -46,7 +46,7 @@ impl Recording {
         let mut bench = Bench::new(3, extra_config, &members);
         bench.run_with_peers(15_000, &members);
         bench.disk_hangs = true;
-        let snapshot = postcard::to_allocvec(&bench.engine).unwrap();
+        let snapshot = postcard::to_vec(&bench.engine).unwrap();
         let config = ConfigWithText::parse(&config_text(3, extra_config, &[0]), "test").unwrap();
         Self { bench, config, snapshot, steps: Vec::new() }
     }
@@ -362,7 +362,7 @@ fn every_input() -> Vec<EngineInput> {
 #[test]
 fn every_input_survives_serialisation() {
     for input in every_input() {
-        let bytes = postcard::to_allocvec(&input).unwrap();
+        let bytes = postcard::to_vec(&input).unwrap();
         assert_eq!(postcard::from_bytes::<EngineInput>(&bytes).unwrap(), input);
     }
 }

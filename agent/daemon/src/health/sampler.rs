@@ -155,7 +155,7 @@ impl ProbeContext {
                     None,
                 ),
                 Err(RunError::TimedOut { unkillable_child: Some(child), .. }) => {
-                    (Err(ProbeSample::Hung { duration_ms: duration_ms(started_at.elapsed()) }), Some(child))
+                    (Err(ProbeSample::Hung { duration_ms: duration_ms(started_at.elapsed()) }), Some(*child))
                 }
                 Err(error @ RunError::TimedOut { unkillable_child: None, .. }) => {
                     (Err(ProbeSample::Refused(error.to_string())), None)

@@ -190,7 +190,7 @@ impl Recorder {
     /// Queues the beginning of a new segment, without blocking.
     fn begin_segment(&mut self, head: &SegmentHead) {
         // Serialising cannot fail, because a head contains only numbers, strings and bytes.
-        let Ok(bytes) = postcard::to_allocvec(head) else { return };
+        let Ok(bytes) = postcard::to_vec(head) else { return };
         let begin = RecorderMessage::BeginSegment {
             head: bytes,
             time_ms: head.engine_time_ms,

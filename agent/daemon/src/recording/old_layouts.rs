@@ -140,8 +140,13 @@ enum RemovedType {
     PowerOffs,
 }
 
+type PostcardError = postcard::DeserializerError<postcard::UnexpectedEnd, std::convert::Infallible>;
+
 /// Deserialises a value that was written in the given `layout`.
-pub(super) fn from_bytes<'de, T: Deserialize<'de>>(bytes: &'de [u8], layout: u32) -> postcard::Result<T> {
+pub(super) fn from_bytes<'de, T: Deserialize<'de>>(
+    bytes: &'de [u8],
+    layout: u32,
+) -> Result<T, PostcardError> {
     let mut inner = postcard::Deserializer::from_bytes(bytes);
     T::deserialize(WithLayout { inner: &mut inner, layout })
 }
@@ -414,7 +419,7 @@ mod tests {
             Shape::Tuple(7, "x".into()),
             Shape::Struct { map, pair: (true, 0.5) },
         ];
-        let bytes = postcard::to_allocvec(&shapes).unwrap();
+        let bytes = postcard::to_vec(&shapes).unwrap();
         assert_eq!(from_bytes::<Vec<Shape>>(&bytes, OLDEST_LAYOUT), Ok(shapes));
     }
 
@@ -449,7 +454,7 @@ mod tests {
                 deserializer.deserialize_struct("Heartbeat", &["x"; 34], Fields)
             }
         }
-        let bytes = postcard::to_allocvec(&(layout_15::Heartbeat([5; 32], 5), 9_u8)).unwrap();
+        let bytes = postcard::to_vec(&(layout_15::Heartbeat([5; 32], 5), 9_u8)).unwrap();
         let (heartbeat, next_value) = from_bytes::<(Heartbeat, u8)>(&bytes, 15).unwrap();
         assert_eq!((heartbeat, next_value), (Heartbeat { old_fields: vec![5; 33], appended_field: None }, 9));
     }

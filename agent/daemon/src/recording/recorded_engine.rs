@@ -54,7 +54,7 @@ impl RecordedEngine {
             None
         };
         // Serialising cannot fail, because an input is plain data.
-        let bytes = postcard::to_allocvec(&input).unwrap_or_default();
+        let bytes = postcard::to_vec(&input).unwrap_or_default();
         let new_config =
             if let EngineInput::ConfigReloaded(config) = &input { Some(config.clone()) } else { None };
         let reply = self.engine.handle_input(input, now);
@@ -96,7 +96,7 @@ impl RecordedEngine {
             unix_ms: now_ms(),
             engine_time_ms: now.0,
             configuration: self.config.text().to_owned(),
-            engine_snapshot: postcard::to_allocvec(&self.engine).ok()?,
+            engine_snapshot: postcard::to_vec(&self.engine).ok()?,
         })
     }
 }

@@ -22,7 +22,7 @@ pub fn with_wrong_digest(bytes: &[u8]) -> Vec<u8> {
             has_changed_step = true;
             digest[0] ^= 1;
             let entry = SegmentEntry::Step { since_previous_ms, input, digest: Some(digest), events };
-            postcard::to_allocvec(&entry).unwrap()
+            postcard::to_vec(&entry).unwrap()
         } else {
             body.to_vec()
         };
@@ -40,7 +40,7 @@ pub fn with_program_version(bytes: &[u8], version: &str) -> Vec<u8> {
     let ParsedFrame::Frame(body, length) = frame::parse(frames) else { panic!("the segment has no head") };
     let head = SegmentHead { program_version: version.to_owned(), ..postcard::from_bytes(body).unwrap() };
     let mut out = MAGIC.to_vec();
-    assert!(frame::append(&mut out, &postcard::to_allocvec(&head).unwrap()));
+    assert!(frame::append(&mut out, &postcard::to_vec(&head).unwrap()));
     out.extend_from_slice(&frames[length..]);
     out
 }

@@ -363,7 +363,7 @@ fn each_start_and_each_reload_begins_a_new_segment() {
 fn a_file_of_another_format_or_a_newer_layout_is_rejected() {
     assert!(matches!(SegmentReader::parse(b"{\"n\":1}".to_vec()), Err(SegmentReadError::NotASegment)));
     let mut bytes = MAGIC.to_vec();
-    assert!(frame::append(&mut bytes, &postcard::to_allocvec(&(LAYOUT_VERSION + 1, 7)).unwrap()));
+    assert!(frame::append(&mut bytes, &postcard::to_vec(&(LAYOUT_VERSION + 1, 7)).unwrap()));
     let error = SegmentReader::parse(bytes).unwrap_err();
     assert!(error.to_string().contains("Replay it with"), "{error}");
 }

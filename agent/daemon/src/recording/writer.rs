@@ -198,7 +198,7 @@ impl<S: RecordingStorage> Writer<S> {
     /// Appends `entry` as one frame. After an error, the segment ends with the previous frame.
     fn write_entry(&mut self, entry: &SegmentEntry) -> io::Result<()> {
         let Some(current) = self.current.as_mut() else { return Ok(()) };
-        let body = postcard::to_allocvec(entry).map_err(io::Error::other)?;
+        let body = postcard::to_vec(entry).map_err(io::Error::other)?;
         let mut bytes = Vec::with_capacity(body.len() + 8);
         let fits = frame::append(&mut bytes, &body)
             && current.len.saturating_add(bytes.len() as u64) <= self.options.max_segment_bytes;

@@ -184,7 +184,7 @@ impl HelperProgram {
             Err(error) => {
                 let reason = error.to_string();
                 if let RunError::TimedOut { unkillable_child: Some(child), .. } = error {
-                    *unkillable_child = Some(child);
+                    *unkillable_child = Some(*child);
                 }
                 Err(HelperError::Failed(reason))
             }

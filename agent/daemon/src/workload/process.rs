@@ -97,7 +97,7 @@ pub(crate) enum RunError {
         limit: Duration,
         /// The process, if it has survived SIGKILL. The program must not run again until this process is
         /// gone.
-        unkillable_child: Option<Child>,
+        unkillable_child: Option<Box<Child>>,
     },
 }
 
@@ -147,7 +147,7 @@ pub(crate) async fn run(program: ProgramSpec<'_>) -> Result<ProgramExit, RunErro
             Err(RunError::TimedOut {
                 program: path,
                 limit: timeout,
-                unkillable_child: if has_exited { None } else { Some(child) },
+                unkillable_child: if has_exited { None } else { Some(Box::new(child)) },
             })
         }
     }

@@ -1,7 +1,7 @@
 //! Renders the backups of a cluster, a host or a workload, with the age and result of each one's last run.
 
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use palisade_client::format_duration;
 use palisade_config::job::JobStatus;
 
@@ -21,7 +21,7 @@ pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError>
     })
 }
 
-fn list_content(request: &PageRequest, view: &ClusterView<'_>) -> Markup {
+fn list_content(request: &PageRequest, view: &ClusterView<'_>) -> Html {
     let backups = view.backups();
     let has_backup =
         |workload: &str| backups.iter().any(|backup| ViewScope::Workload(workload).contains_backup(backup));
@@ -71,7 +71,7 @@ fn rate_job(view: &ClusterView<'_>, backup: &ReportedBackup<'_>, job: &JobStatus
     JobRating { rating, age_ms }
 }
 
-fn backup_row(request: &PageRequest, view: &ClusterView<'_>, backup: &ReportedBackup<'_>) -> Vec<Markup> {
+fn backup_row(request: &PageRequest, view: &ClusterView<'_>, backup: &ReportedBackup<'_>) -> Vec<Html> {
     let is_fresh = backup.report.is_fresh(view.now);
     let owner_link = match &backup.backup_job.workload {
         Some(workload) => request.workload_link(workload),
@@ -88,7 +88,7 @@ fn backup_row(request: &PageRequest, view: &ClusterView<'_>, backup: &ReportedBa
     ]
 }
 
-fn backup_state(backup: &ReportedBackup<'_>) -> Markup {
+fn backup_state(backup: &ReportedBackup<'_>) -> Html {
     let ReportedBackup { report, backup_job, restore_test_job, .. } = *backup;
     let problem = [Some(backup_job), restore_test_job]
         .into_iter()
@@ -109,7 +109,7 @@ fn backup_state(backup: &ReportedBackup<'_>) -> Markup {
 }
 
 /// Renders the table of the backups in `scope`. For a host or a workload, buttons to run them follow.
-pub(super) fn section(request: &PageRequest, view: &ClusterView<'_>, scope: ViewScope<'_>) -> Markup {
+pub(super) fn section(request: &PageRequest, view: &ClusterView<'_>, scope: ViewScope<'_>) -> Html {
     let rows: Vec<_> = view
         .backups()
         .iter()

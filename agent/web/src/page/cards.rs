@@ -1,7 +1,7 @@
 //! Renders a card for each host of a cluster, grouped by site, and a card for the witness (the external
 //! tie-breaker). A host's card shows its state, resource usage, workloads and fence devices.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use palisade_client::duration::format_whole_duration;
 use palisade_client::inventory::Utilization;
 use palisade_client::status::{
@@ -64,11 +64,11 @@ struct WorkloadEntry<'a> {
 
 impl ClusterCards<'_> {
     /// Renders a value from the cluster's status, marked as unknown if the status is stale.
-    fn status_value(&self, value: &Markup) -> Markup {
+    fn status_value(&self, value: &Html) -> Html {
         value_with_freshness(self.view.is_fresh(), value)
     }
 
-    pub(super) fn render(&self) -> Markup {
+    pub(super) fn render(&self) -> Html {
         html! {
             section.bare #hosts {
                 h2 { "Hosts " small { (self.status_value(&self.quorum_summary())) } }
@@ -82,7 +82,7 @@ impl ClusterCards<'_> {
     }
 
     /// Renders the cards of the hosts at `site`, or of the hosts without a site, followed by `extra_card`.
-    fn card_group(&self, site: Option<&String>, extra_card: &Markup) -> Markup {
+    fn card_group(&self, site: Option<&String>, extra_card: &Html) -> Html {
         let hosts = &self.status.hosts;
         let is_large_cluster = hosts.len() > MAX_EXPANDED_HOSTS;
         let (collapsed, visible): (Vec<_>, Vec<_>) = hosts
@@ -122,7 +122,7 @@ impl ClusterCards<'_> {
             && !self.status.workloads.iter().any(is_affected_by_outage)
     }
 
-    fn quorum_summary(&self) -> Markup {
+    fn quorum_summary(&self) -> Html {
         let status = self.status;
         // `status.view` lists the connected members. Without quorum no host can become a member, so a host
         // that has rebooted is missing from the list although it is online.
@@ -141,7 +141,7 @@ impl ClusterCards<'_> {
         }
     }
 
-    fn site_heading(&self, site: &SiteStatus) -> Markup {
+    fn site_heading(&self, site: &SiteStatus) -> Html {
         let state = match site.state {
             SiteState::Up => HealthState::Healthy,
             SiteState::Drained => HealthState::Planned,
@@ -154,7 +154,7 @@ impl ClusterCards<'_> {
         }
     }
 
-    fn witness_card(&self) -> Markup {
+    fn witness_card(&self) -> Html {
         let witness = &self.status.witness;
         let state = match witness.answered_ago_ms {
             _ if witness.rejects_cluster => state_label(HealthState::Alarm, "rejects this cluster"),
@@ -178,7 +178,7 @@ impl ClusterCards<'_> {
         }
     }
 
-    fn host_card(&self, host: &HostStatus) -> Markup {
+    fn host_card(&self, host: &HostStatus) -> Html {
         let Rating { state, mut text } = protection::rate_host(host);
         if is_unreachable(host)
             && !host.is_heard()
@@ -208,7 +208,7 @@ impl ClusterCards<'_> {
 
     /// Renders the CPU and memory meters. They are omitted on a server that monitors many clusters, which
     /// receives no usage data.
-    pub(super) fn usage_meters(&self, host: &HostStatus) -> Markup {
+    pub(super) fn usage_meters(&self, host: &HostStatus) -> Html {
         let load = if is_unreachable(host) { None } else { self.view.fresh_load(&host.name) };
         let cpu = load
             .and_then(|load| load.cpu_utilization?.percent())
@@ -236,7 +236,7 @@ impl ClusterCards<'_> {
 
     /// Lists the workloads that run on a host, are about to start there, or have a replica there. If there
     /// are more than `limit`, those in the worst state are shown.
-    pub(super) fn workloads(&self, host: &HostStatus, limit: usize) -> Markup {
+    pub(super) fn workloads(&self, host: &HostStatus, limit: usize) -> Html {
         let mut entries = Vec::new();
         for workload in &self.status.workloads {
             if let Some((placement, rating)) = self.placement(workload, host) {
@@ -327,7 +327,7 @@ impl ClusterCards<'_> {
     }
 
     /// Renders the state of a host's fence devices, watchdog and heartbeat links on one line.
-    pub(super) fn fencing_summary(&self, host: &HostStatus) -> Markup {
+    pub(super) fn fencing_summary(&self, host: &HostStatus) -> Html {
         let devices = self.view.fence_devices(host);
         // A fence device that is reachable only from its own site is missing from the status of hosts at
         // other sites. So a host with a site may have a device even if none is listed.
@@ -404,7 +404,7 @@ fn format_gib(bytes: u64) -> String {
 }
 
 /// Renders a labelled horizontal bar.
-pub(super) fn meter(name: &str, reading: Option<MeterReading>) -> Markup {
+pub(super) fn meter(name: &str, reading: Option<MeterReading>) -> Html {
     html! {
         span { (name) }
         svg aria-hidden="true" {

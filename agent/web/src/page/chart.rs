@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use palisade_client::duration::format_whole_duration;
 use palisade_client::format_duration;
 use palisade_journal::incident::outages::OutageHistory;
@@ -20,7 +20,7 @@ const SLOT_WIDTH: i64 = 10;
 const CHART_HEIGHT: f64 = 100.0;
 
 /// Renders the chart of the last `days` days, with a heading and a summary.
-pub(super) fn outage_chart(history: &OutageHistory, days: i64, now_ms: i64) -> Markup {
+pub(super) fn outage_chart(history: &OutageHistory, days: i64, now_ms: i64) -> Html {
     let total = Availability::for_period(history, now_ms - days * DAY_MS, now_ms);
     let description = describe_availability(&total, days);
 
@@ -65,7 +65,7 @@ pub(super) fn outage_chart(history: &OutageHistory, days: i64, now_ms: i64) -> M
 }
 
 /// Renders the last 30 days as a small strip. Days without records are grey, and days with an outage are red.
-pub(super) fn outage_strip(history: &OutageHistory, now_ms: i64) -> Markup {
+pub(super) fn outage_strip(history: &OutageHistory, now_ms: i64) -> Html {
     let [days, _] = PERIODS_DAYS;
     let day_start_ms = |day: i64| now_ms - (days - day) * DAY_MS;
     let Availability { observed_ms, down_ms, .. } =
@@ -88,7 +88,7 @@ pub(super) fn outage_strip(history: &OutageHistory, now_ms: i64) -> Markup {
 }
 
 /// Renders one bar with a tooltip, or nothing if `duration_ms` is zero.
-fn bar(class: &str, x: i64, width: i64, duration_ms: i64, tooltip_prefix: &str) -> Markup {
+fn bar(class: &str, x: i64, width: i64, duration_ms: i64, tooltip_prefix: &str) -> Html {
     // The chart is four grid lines high, and one second reaches the first line.
     let grid_lines = 1.0 + Duration::from_millis(duration_ms.unsigned_abs()).as_secs_f64().log(60.0);
     let height = (grid_lines * CHART_HEIGHT / 4.0).clamp(4.0, CHART_HEIGHT).round();

@@ -4,7 +4,7 @@
 //! orders (operator commands) that would help. The hosts, the protection of each workload and the alarms
 //! follow.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use palisade_client::duration::format_whole_duration;
 use palisade_client::notes::NoteHead;
 use palisade_client::notices::{NOTICES_NOTE, Notice, host_note_name};
@@ -16,7 +16,8 @@ use palisade_core::record::AlarmCode;
 use super::cards::ClusterCards;
 use super::time::{date_time_from_ms, duration_since};
 use super::widgets::{
-    abbreviate_names, css_class, prose_with_commands, state_label, text_markup, value_with_freshness,
+    abbreviate_names, css_class, is_empty, prose_with_commands, state_label, text_markup,
+    value_with_freshness,
 };
 use super::{Page, PageRequest, Tab, failover, incident, ms_since, order, protection, unprotected_guests};
 use crate::incidents::{IncidentTimeline, RecoveryPhase};
@@ -55,8 +56,8 @@ fn content(
     request: &PageRequest,
     view: &ClusterView<'_>,
     source_error: Option<&str>,
-    open_orders: &Markup,
-) -> Markup {
+    open_orders: &Html,
+) -> Html {
     let status = view.deciding_report.map(|report| view.status_with_replicas(report.status()));
     let failover = latest_failover(view);
     let notifications = Notifications::new(view);
@@ -96,7 +97,7 @@ fn verdict(
     failover: Option<Failover<'_>>,
     notifications: &Notifications<'_>,
     source_error: Option<&str>,
-) -> Markup {
+) -> Html {
     let ongoing_failover = failover.filter(Failover::is_ongoing);
     let host_to_unplug = failover.map(|failover| &failover.host.name).filter(|name| {
         status.is_some_and(|status| is_blocking_a_workload(status, name)) && view.needs_confirmation(name)
@@ -173,7 +174,7 @@ impl Failover<'_> {
     }
 }
 
-fn finished_failover(request: &PageRequest, status: &Status, failover: Failover<'_>) -> Markup {
+fn finished_failover(request: &PageRequest, status: &Status, failover: Failover<'_>) -> Html {
     html! {
         @if let Some(incident) = failover.incident {
             @if !failover.is_ongoing() {
@@ -240,7 +241,7 @@ pub(super) fn scope_header(
     scope: ViewScope<'_>,
     rating: Rating,
     offers: &[OfferedOrder],
-) -> (String, Markup) {
+) -> (String, Html) {
     let (state, title) = if view.is_fresh() {
         let findings = view.findings.iter().filter(|finding| scope.contains_finding(finding));
         (findings.map(|finding| finding.state).fold(rating.state, HealthState::max), rating.text)
@@ -314,7 +315,7 @@ fn first_sentence(text: &str) -> String {
 }
 
 /// Renders a collapsible block with the cause of each outage, and the commands that would help.
-fn outage_details(request: &PageRequest, view: &ClusterView<'_>, is_expanded: bool) -> Markup {
+fn outage_details(request: &PageRequest, view: &ClusterView<'_>, is_expanded: bool) -> Html {
     let outages: Vec<_> = view
         .findings
         .iter()
@@ -377,7 +378,7 @@ impl<'a> Notifications<'a> {
     }
 
     /// Shows who has acknowledged each incident, or else the result of each attempt to notify someone.
-    fn render(&self) -> Markup {
+    fn render(&self) -> Html {
         let Some(note) = self.note else { return html! {} };
         if !self.awaits_acknowledgement && self.open_notices.is_empty() {
             return html! {};
@@ -408,7 +409,7 @@ impl<'a> Notifications<'a> {
 }
 
 /// Lists the drills (failure tests) and plans (runbooks) that are running or waiting for an operator.
-fn running_drills_and_plans(request: &PageRequest, view: &ClusterView<'_>) -> Markup {
+fn running_drills_and_plans(request: &PageRequest, view: &ClusterView<'_>) -> Html {
     let mut running = view
         .note_heads()
         .iter()
@@ -452,7 +453,7 @@ pub(super) fn alarms<'a>(
     request: &PageRequest,
     view: &ClusterView<'_>,
     findings: impl Iterator<Item = &'a ClusterFinding<'a>>,
-) -> Markup {
+) -> Html {
     let state_name = |state| match state {
         HealthState::Planned => "planned",
         HealthState::Down => "down",
@@ -486,7 +487,7 @@ pub(super) fn alarms<'a>(
 ///
 /// The text after the first sentence mostly suggests CLI commands. So it is collapsed if there is a button
 /// that does the same.
-fn alarm_description(request: &PageRequest, view: &ClusterView<'_>, problem: &Problem) -> Markup {
+fn alarm_description(request: &PageRequest, view: &ClusterView<'_>, problem: &Problem) -> Html {
     let offers = offered_orders::for_problem(view, problem);
     let has_button = offers.iter().any(|offer| request.may_give(offer.kind));
     let mut pieces = problem.description.splitn(if has_button { 2 } else { 1 }, ". ");
@@ -500,7 +501,7 @@ fn alarm_description(request: &PageRequest, view: &ClusterView<'_>, problem: &Pr
             p.quiet { "As a result: " (prose_with_commands(&consequence.description)) }
         }
     };
-    let is_collapsed = has_button && !rest.0.is_empty();
+    let is_collapsed = has_button && !is_empty(&rest);
     html! {
         div {
             p { (prose_with_commands(lead)) }

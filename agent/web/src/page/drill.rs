@@ -3,7 +3,7 @@
 
 use axum::extract::Path;
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use palisade_client::drills::{Drill, DrillVerdict};
 use palisade_client::duration::decimal_seconds;
 use palisade_client::notes::NoteHead;
@@ -57,7 +57,7 @@ pub(super) async fn show(request: PageRequest, Path(number): Path<String>) -> Re
     })
 }
 
-fn verdict_label(verdict: Option<DrillVerdict>) -> Markup {
+fn verdict_label(verdict: Option<DrillVerdict>) -> Html {
     let Some(verdict) = verdict else { return state_label(HealthState::Planned, "running") };
     let state = match verdict {
         DrillVerdict::Passed => HealthState::Healthy,
@@ -69,7 +69,7 @@ fn verdict_label(verdict: Option<DrillVerdict>) -> Markup {
 }
 
 /// Renders a table of drills. `report_url` returns the URL that a drill links to, if any.
-pub(crate) fn drill_table(drills: &[&Drill], report_url: impl Fn(&Drill) -> Option<String>) -> Markup {
+pub(crate) fn drill_table(drills: &[&Drill], report_url: impl Fn(&Drill) -> Option<String>) -> Html {
     let row = |drill: &&Drill| {
         let name = html! {
             @if let Some(url) = report_url(drill) { a href=(url) { "Drill " (drill.number) } }
@@ -94,7 +94,7 @@ pub(crate) fn drill_table(drills: &[&Drill], report_url: impl Fn(&Drill) -> Opti
 }
 
 /// Renders the full report of one drill.
-pub(crate) fn report(drill: &Drill, cluster: &str, stop_button: Option<Markup>) -> Markup {
+pub(crate) fn report(drill: &Drill, cluster: &str, stop_button: Option<Html>) -> Html {
     let seconds_since_start =
         |time_ms: u64| decimal_seconds(time_ms.cast_signed().saturating_sub(drill.began_ms.cast_signed()));
     html! {
@@ -129,7 +129,7 @@ pub(crate) fn report(drill: &Drill, cluster: &str, stop_button: Option<Markup>) 
 }
 
 /// Renders the recovery time and the data loss of each workload.
-fn measurements(drill: &Drill) -> Markup {
+fn measurements(drill: &Drill) -> Html {
     let mut rows = Vec::new();
     for workload in &drill.workloads {
         let mut row = vec![text_markup(workload.label()), verdict_label(Some(workload.verdict))];
@@ -149,7 +149,7 @@ fn measurements(drill: &Drill) -> Markup {
     }
 }
 
-fn verification_instructions(drill: &Drill) -> Markup {
+fn verification_instructions(drill: &Drill) -> Html {
     let file = format!("drill-{}.cert", drill.number);
     let export_command = format!("palisade drill report {} --certificate {file}", drill.number);
     let instructions = format!(

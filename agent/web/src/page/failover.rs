@@ -4,7 +4,7 @@
 //! The cluster's status tells which steps are done. The times come from the incident's journal records, which
 //! may arrive later, and count from the last contact with the lost host.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use palisade_client::duration::format_whole_duration;
 use palisade_client::format_duration;
 use palisade_client::status::{HostState, HostStatus, Status, WorkloadStatus};
@@ -36,7 +36,7 @@ impl Step {
 }
 
 /// Renders the steps of the failover away from `host`.
-pub(super) fn steps(status: &Status, host: &HostStatus, incident: Option<&IncidentTimeline>) -> Markup {
+pub(super) fn steps(status: &Status, host: &HostStatus, incident: Option<&IncidentTimeline>) -> Html {
     let failover = Failover { status, host, incident };
     let steps = [
         Step::done("Detected", failover.milestone_ms(RecoveryPhase::LossNoticed)),

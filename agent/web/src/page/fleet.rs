@@ -5,7 +5,7 @@
 
 use std::time::Instant;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use palisade_client::duration::format_whole_duration;
 use palisade_os::sync::lock;
 use serde::Deserialize;
@@ -112,7 +112,7 @@ fn describe_counts(views: &[ClusterView<'_>]) -> String {
     counts.join(", ")
 }
 
-fn unhealthy_section(views: &[ClusterView<'_>]) -> Markup {
+fn unhealthy_section(views: &[ClusterView<'_>]) -> Html {
     html! {
         section.card hidden[views.is_empty()] {
             @if !views.is_empty() {
@@ -137,7 +137,7 @@ fn unhealthy_section(views: &[ClusterView<'_>]) -> Markup {
     }
 }
 
-fn healthy_section(views: &[ClusterView<'_>], filter: &FleetFilter) -> Markup {
+fn healthy_section(views: &[ClusterView<'_>], filter: &FleetFilter) -> Html {
     html! {
         details open[!filter.name.is_empty()] {
             summary { (value_with_freshness(true, &html! { "well: " (views.len()) })) }

@@ -3,7 +3,7 @@
 
 use axum::extract::Path;
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use palisade_client::health::{self, summary};
 use palisade_client::status::HostStatus;
 use palisade_config::FailurePolicy;
@@ -32,7 +32,7 @@ fn title_and_content(
     request: &PageRequest,
     view: &ClusterView<'_>,
     name: &str,
-) -> Result<(String, Markup), RequestError> {
+) -> Result<(String, Html), RequestError> {
     let (report, host) = view.host(name)?;
     let scope = ViewScope::Host(name);
     let protection::Rating { state, text } = protection::rate_host(host);
@@ -60,7 +60,7 @@ fn title_and_content(
     Ok((title, main))
 }
 
-fn overview_section(cards: &ClusterCards<'_>, host: &HostStatus) -> Markup {
+fn overview_section(cards: &ClusterCards<'_>, host: &HostStatus) -> Html {
     let view = cards.view;
     let probe_values = || view.fresh_load(&host.name).into_iter().flat_map(|load| &load.usage.probe_values);
     let disk_meters = probe_values().filter_map(|(probe, percent)| {
@@ -94,7 +94,7 @@ fn overview_section(cards: &ClusterCards<'_>, host: &HostStatus) -> Markup {
     }
 }
 
-fn fence_device_table(view: &ClusterView<'_>, host: &HostStatus) -> Markup {
+fn fence_device_table(view: &ClusterView<'_>, host: &HostStatus) -> Html {
     let mut rows = Vec::new();
     for (rating, path) in view.fence_devices(host) {
         let error = path.error.as_deref().unwrap_or_default();
@@ -109,7 +109,7 @@ fn fence_device_table(view: &ClusterView<'_>, host: &HostStatus) -> Markup {
 }
 
 /// Renders one row for each group of hardware parts, such as drives or fans.
-fn hardware_table(view: &ClusterView<'_>, host: &str) -> Markup {
+fn hardware_table(view: &ClusterView<'_>, host: &str) -> Html {
     let Some(load) = view.fresh_load(host).filter(|load| !load.usage.parts.is_empty()) else {
         return html! {};
     };
@@ -140,7 +140,7 @@ fn hardware_table(view: &ClusterView<'_>, host: &str) -> Markup {
     titled_table("Health", &["Part", "State", "Readings"], &rows)
 }
 
-fn probe_table(view: &ClusterView<'_>, host: &str) -> Markup {
+fn probe_table(view: &ClusterView<'_>, host: &str) -> Html {
     let row = |ProbeReport { name, verdict, reason, policy, sample_age_ms, .. }: &ProbeReport| {
         let state = match verdict {
             ProbeVerdict::Healthy => state_label(HealthState::Healthy, "passes"),

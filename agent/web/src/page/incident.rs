@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use axum::extract::Path;
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use palisade_client::duration::decimal_seconds;
 use palisade_client::{format_duration, join_with_and};
 use palisade_journal::incident::{IncidentCause, IncidentReport, TimelineStep};
@@ -101,7 +101,7 @@ fn title(incident: &IncidentTimeline) -> String {
 
 /// Returns the labelled facts that both the list and the incident's page show. A value is `None` if that fact
 /// does not apply to the incident.
-fn facts(incident: &IncidentTimeline) -> [(&'static str, Option<Markup>); 4] {
+fn facts(incident: &IncidentTimeline) -> [(&'static str, Option<Html>); 4] {
     let mut workloads_by_new_host: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (workload, host) in &incident.report.new_host_by_workload {
         if let Some(host) = host {
@@ -120,7 +120,7 @@ fn facts(incident: &IncidentTimeline) -> [(&'static str, Option<Markup>); 4] {
     ]
 }
 
-fn content(request: &PageRequest, incident: &IncidentTimeline) -> Markup {
+fn content(request: &PageRequest, incident: &IncidentTimeline) -> Html {
     let report = &incident.report;
     html! {
         section.verdict {
@@ -163,7 +163,7 @@ fn content(request: &PageRequest, incident: &IncidentTimeline) -> Markup {
     }
 }
 
-fn timeline(request: &PageRequest, report: &IncidentReport) -> Markup {
+fn timeline(request: &PageRequest, report: &IncidentReport) -> Html {
     let row = |step: &TimelineStep| {
         let record = match step.record_number {
             // A server that monitors many clusters receives the audit log records without their numbers, so
@@ -203,7 +203,7 @@ fn timeline(request: &PageRequest, report: &IncidentReport) -> Markup {
 
 /// Renders the duration of each recovery phase as a waterfall chart: each bar starts where the previous one
 /// ends.
-fn milestone_chart(milestones: &[Milestone]) -> Markup {
+fn milestone_chart(milestones: &[Milestone]) -> Html {
     let total_ms =
         milestones.iter().map(|milestone| milestone.since_last_contact_ms).max().unwrap_or(0).max(1);
     let start_offsets =
@@ -236,7 +236,7 @@ fn phase_label(phase: RecoveryPhase) -> &'static str {
     }
 }
 
-fn step_text(step: &TimelineStep) -> Markup {
+fn step_text(step: &TimelineStep) -> Html {
     html! { (prose_with_commands(&step.text)) @if step.repeat_count > 1 { span.quiet { " (" (step.repeat_count) " times)" } } }
 }
 
@@ -244,12 +244,12 @@ pub(super) fn url(request: &PageRequest, incident: &IncidentTimeline) -> String 
     request.link(&format!("/incidents/{}", super::url_encode(&incident.id)))
 }
 
-pub(super) fn link(request: &PageRequest, incident: &IncidentTimeline) -> Markup {
+pub(super) fn link(request: &PageRequest, incident: &IncidentTimeline) -> Html {
     html! { a href=(url(request, incident)) { (title(incident)) } }
 }
 
 /// Renders a table of incidents, leaving out the columns that would be empty in every row.
-fn incident_table(request: &PageRequest, name: &str, incidents: &[&IncidentTimeline]) -> Markup {
+fn incident_table(request: &PageRequest, name: &str, incidents: &[&IncidentTimeline]) -> Html {
     let facts_by_incident: Vec<_> = incidents.iter().map(|incident| facts(incident)).collect();
     let Some(first_facts) = facts_by_incident.first() else { return html! { p.quiet { "None is known" } } };
     let used_labels: BTreeSet<&str> = facts_by_incident
@@ -280,7 +280,7 @@ pub(super) fn section(
     view: &ClusterView<'_>,
     scope: ViewScope<'_>,
     limit: usize,
-) -> Markup {
+) -> Html {
     let incidents: Vec<_> = view
         .incidents()
         .into_iter()

@@ -3,7 +3,7 @@
 
 use axum::extract::{Form, Path, Query};
 use axum::response::{IntoResponse, Redirect, Response};
-use maud::{Markup, html};
+use maud::{Html, html};
 use palisade_client::plans::PlanRunState;
 use palisade_client::{format_duration, join_with_and};
 use palisade_config::OrderKind;
@@ -11,7 +11,9 @@ use palisade_config::order::SubjectKind;
 use palisade_os::sync::lock;
 
 use super::time::{date_time, mark_up_timestamps, precise_time};
-use super::widgets::{capitalize, progress_bar, prose_with_commands, state_label, table, text_markup};
+use super::widgets::{
+    capitalize, is_empty, progress_bar, prose_with_commands, state_label, table, text_markup,
+};
 use super::{PageRequest, Tab, live_updates, order_form, url_encode};
 use crate::offered_orders;
 use crate::orders::{self, OrderOutcome, OrderPreview, OrderStage, TrackedOrder};
@@ -36,7 +38,7 @@ pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError>
                     }
                 }
                 div.grid {
-                    section { h2 { "Started here" } ul.list { @if items.0.is_empty() { li.quiet { "None" } } (items) } }
+                    section { h2 { "Started here" } ul.list { @if is_empty(&items) { li.quiet { "None" } } (items) } }
                     (past_orders(view, ViewScope::All, MAX_PAST_ORDERS))
                 }
             };
@@ -46,13 +48,13 @@ pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError>
 }
 
 /// Renders the orders that are awaiting approval or still in progress.
-pub(super) fn open_orders(request: &PageRequest) -> Markup {
+pub(super) fn open_orders(request: &PageRequest) -> Html {
     let items = order_list_items(request, |order| order.outcome == OrderOutcome::Pending);
-    html! { @if !items.0.is_empty() { section { h2 { "Open actions" } ul.list { (items) } } } }
+    html! { @if !is_empty(&items) { section { h2 { "Open actions" } ul.list { (items) } } } }
 }
 
 /// Renders a list item for each order in the store that is for the selected cluster and matches `filter`.
-fn order_list_items(request: &PageRequest, filter: impl Fn(&TrackedOrder) -> bool) -> Markup {
+fn order_list_items(request: &PageRequest, filter: impl Fn(&TrackedOrder) -> bool) -> Html {
     let mut orders = lock(&request.app.orders);
     let in_cluster =
         orders.iter_mut().filter(|order| request.cluster.as_ref().is_none_or(|name| *name == order.cluster));
@@ -71,7 +73,7 @@ fn order_list_items(request: &PageRequest, filter: impl Fn(&TrackedOrder) -> boo
 }
 
 /// Renders the orders in the hosts' audit logs, including those given through the CLI or another web server.
-pub(super) fn past_orders(view: &ClusterView<'_>, scope: ViewScope<'_>, limit: usize) -> Markup {
+pub(super) fn past_orders(view: &ClusterView<'_>, scope: ViewScope<'_>, limit: usize) -> Html {
     let orders = &view.cluster.journal_history.summary.operator_orders;
     let in_scope = orders
         .iter()
@@ -183,7 +185,7 @@ pub(super) async fn show(
     })
 }
 
-fn order_facts(view: &ClusterView<'_>, tracked: &TrackedOrder) -> Markup {
+fn order_facts(view: &ClusterView<'_>, tracked: &TrackedOrder) -> Html {
     let order = &tracked.order;
     // When the agent starts a plan or drill, its answer only suggests a CLI command for watching the
     // progress. This page already shows the progress, so that answer is left out.
@@ -215,7 +217,7 @@ fn order_facts(view: &ClusterView<'_>, tracked: &TrackedOrder) -> Markup {
 }
 
 /// Renders the journal records that followed the order.
-fn follow_up_section(request: &PageRequest, tracked: &TrackedOrder) -> Markup {
+fn follow_up_section(request: &PageRequest, tracked: &TrackedOrder) -> Html {
     let rows: Vec<_> = orders::follow_up_records(&request.app, tracked)
         .iter()
         .map(|record| {
@@ -228,7 +230,7 @@ fn follow_up_section(request: &PageRequest, tracked: &TrackedOrder) -> Markup {
 }
 
 /// Renders the buttons to approve or withdraw an order. Operators cannot approve their own orders.
-fn approval_form(request: &PageRequest, tracked: &TrackedOrder, preview: &OrderPreview) -> Markup {
+fn approval_form(request: &PageRequest, tracked: &TrackedOrder, preview: &OrderPreview) -> Html {
     let is_own_order = tracked.ordered_by.iter().any(|name| name.eq_ignore_ascii_case(&request.user.name));
     html! {
         form.act method="post" {
@@ -248,14 +250,14 @@ fn is_restoring(view: &ClusterView<'_>, tracked: &TrackedOrder) -> bool {
 
 /// Renders the buttons that answer the question at which the order's plan (a runbook) has paused. Renders
 /// nothing unless this page shows that question as the order's result.
-fn plan_answer_buttons(request: &PageRequest, view: &ClusterView<'_>, tracked: &TrackedOrder) -> Markup {
+fn plan_answer_buttons(request: &PageRequest, view: &ClusterView<'_>, tracked: &TrackedOrder) -> Html {
     let plan_name = &tracked.order.subject;
-    let Some(run) = view.cluster.notes.plan_runs.get(plan_name) else { return Markup::default() };
-    let Some(question) = run.question() else { return Markup::default() };
+    let Some(run) = view.cluster.notes.plan_runs.get(plan_name) else { return Html::default() };
+    let Some(question) = run.question() else { return Html::default() };
     let is_question_shown =
         tracked.stage == OrderStage::Accepted && tracked.effect_description == run.describe_state();
     if !is_question_shown {
-        return Markup::default();
+        return Html::default();
     }
 
     let is_final_question = matches!(run.state, PlanRunState::AwaitsAnswer(_))
@@ -276,7 +278,7 @@ fn plan_answer_buttons(request: &PageRequest, view: &ClusterView<'_>, tracked: &
 }
 
 /// Renders a link to the page of whatever the order is about.
-fn subject_link(request: &PageRequest, tracked: &TrackedOrder) -> Markup {
+fn subject_link(request: &PageRequest, tracked: &TrackedOrder) -> Html {
     let name = url_encode(&tracked.order.subject);
     let (path, label) = match tracked.order.kind.subject_kind() {
         _ if tracked.order.kind.is_drill() => ("/drills".to_owned(), "To the drills"),
@@ -290,7 +292,7 @@ fn subject_link(request: &PageRequest, tracked: &TrackedOrder) -> Markup {
     html! { p { a href=(request.link(&path)) { (label) } } }
 }
 
-fn outcome_label(outcome: OrderOutcome) -> Markup {
+fn outcome_label(outcome: OrderOutcome) -> Html {
     match outcome {
         OrderOutcome::Pending => state_label(HealthState::Planned, "under way"),
         OrderOutcome::Done => state_label(HealthState::Healthy, "done"),
@@ -298,7 +300,7 @@ fn outcome_label(outcome: OrderOutcome) -> Markup {
     }
 }
 
-fn stage_label(stage: OrderStage) -> Markup {
+fn stage_label(stage: OrderStage) -> Html {
     match stage {
         OrderStage::AwaitingApproval => state_label(HealthState::Alarm, "waits for a second operator"),
         OrderStage::Sent => state_label(HealthState::Planned, "sent"),
@@ -310,7 +312,7 @@ fn stage_label(stage: OrderStage) -> Markup {
     }
 }
 
-fn author_and_time(order: &TrackedOrder) -> Markup {
+fn author_and_time(order: &TrackedOrder) -> Html {
     let time = humantime::format_rfc3339_seconds(order.created_at).to_string();
     html! { "by " (join_with_and(&order.ordered_by)) " at " (date_time(&time)) }
 }

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use axum::extract::{Form, Query};
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use palisade_client::format_command;
 use palisade_client::order::{REASON_CHARS_MAX, UnresolvedOrder, check_reason};
 use palisade_client::plans::{PlanRun, QuestionId};
@@ -264,11 +264,11 @@ async fn confirmation_page(
     Ok(request.static_response(&page))
 }
 
-pub(super) fn rejection_notice(reason: &str) -> Markup {
+pub(super) fn rejection_notice(reason: &str) -> Html {
     html! { p #fault role="alert" { (state_label(HealthState::Down, "rejected")) " " (prose_with_commands(reason)) } }
 }
 
-pub(super) fn warnings(preview: &OrderPreview) -> Markup {
+pub(super) fn warnings(preview: &OrderPreview) -> Html {
     html! {
         @if let Some(obstacle) = &preview.obstacle {
             p { (state_label(HealthState::Down, "not possible")) " " (prose_with_commands(obstacle)) }
@@ -283,7 +283,7 @@ pub(super) fn warnings(preview: &OrderPreview) -> Markup {
     }
 }
 
-pub(super) fn consequences(preview: &OrderPreview) -> Markup {
+pub(super) fn consequences(preview: &OrderPreview) -> Html {
     html! {
         @for (title, sentences) in [("What is lost", &preview.protection_losses), ("What happens", &preview.consequences)] {
             @if !sentences.is_empty() {
@@ -296,7 +296,7 @@ pub(super) fn consequences(preview: &OrderPreview) -> Markup {
     }
 }
 
-fn hidden_fields(order: &UnresolvedOrder, form_id: &str, preview: &OrderPreview) -> Markup {
+fn hidden_fields(order: &UnresolvedOrder, form_id: &str, preview: &OrderPreview) -> Html {
     html! {
         input type="hidden" name="form" value=(form_id);
         input type="hidden" name="forecast" value=(preview.digest());
@@ -314,7 +314,7 @@ fn input_fields(
     values: &OrderForm,
     preview: &OrderPreview,
     error: Option<&str>,
-) -> Markup {
+) -> Html {
     let is_preview_short =
         preview.protection_losses.len() + preview.consequences.len() <= MAX_SENTENCES_WITH_AUTOFOCUS;
     // After an error nothing gets the focus, so that pressing Enter again cannot submit the form unread.
@@ -347,7 +347,7 @@ fn input_fields(
 }
 
 /// Renders the field for pasting a signed order, and the CLI command that creates one.
-fn signed_order_fields(view: &ClusterView<'_>, order: &UnresolvedOrder, values: &OrderForm) -> Markup {
+fn signed_order_fields(view: &ClusterView<'_>, order: &UnresolvedOrder, values: &OrderForm) -> Html {
     let mut members = view.deciding_report.iter().flat_map(|report| &report.status().view);
     // Address the order to a member other than its subject, because a host cannot fence itself.
     let recipient = members.find(|host| **host != order.subject).map_or("HOST", String::as_str);

@@ -3,7 +3,7 @@
 
 use axum::extract::Path;
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use palisade_client::plans::{PlanRun, PlanRunState, PrintablePlan, StepState};
 use palisade_config::OrderKind;
 
@@ -19,7 +19,7 @@ pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError>
     })
 }
 
-fn list_content(request: &PageRequest, view: &ClusterView<'_>) -> Markup {
+fn list_content(request: &PageRequest, view: &ClusterView<'_>) -> Html {
     let notes = &view.cluster.notes;
     let row = |plan: &PrintablePlan| {
         let last_run = notes.plan_runs.get(&plan.name);
@@ -60,7 +60,7 @@ pub(super) async fn show(request: PageRequest, Path(name): Path<String>) -> Resu
     })
 }
 
-fn run_facts(view: &ClusterView<'_>, run: &PlanRun) -> Markup {
+fn run_facts(view: &ClusterView<'_>, run: &PlanRun) -> Html {
     html! {
         dl.facts {
             dt { "State" }
@@ -76,7 +76,7 @@ fn run_facts(view: &ClusterView<'_>, run: &PlanRun) -> Markup {
 }
 
 /// Renders a button for each order that the plan accepts in the state of its last run.
-pub(super) fn buttons(request: &PageRequest, name: &str, run: Option<&PlanRun>) -> Markup {
+pub(super) fn buttons(request: &PageRequest, name: &str, run: Option<&PlanRun>) -> Html {
     let orders: &[(OrderKind, &str)] = match run.map(|run| &run.state) {
         Some(PlanRunState::Running) => &[(OrderKind::PlanStop, "End the plan")],
         Some(PlanRunState::AwaitsAnswer(_)) if run.is_some_and(PlanRun::asks_restore_time) => {
@@ -111,7 +111,7 @@ pub(super) fn buttons(request: &PageRequest, name: &str, run: Option<&PlanRun>) 
     }
 }
 
-fn run_state_label(view: &ClusterView<'_>, run: &PlanRun) -> Markup {
+fn run_state_label(view: &ClusterView<'_>, run: &PlanRun) -> Html {
     let state = if run.awaits_operator() {
         HealthState::Alarm
     } else if run.is_over() {
@@ -123,12 +123,7 @@ fn run_state_label(view: &ClusterView<'_>, run: &PlanRun) -> Markup {
 }
 
 /// Renders a plan's title, `introduction`, and its steps with the commands for performing them by hand.
-pub(crate) fn steps(
-    plan: &PrintablePlan,
-    cluster: &str,
-    run: Option<&PlanRun>,
-    introduction: &Markup,
-) -> Markup {
+pub(crate) fn steps(plan: &PrintablePlan, cluster: &str, run: Option<&PlanRun>, introduction: &Html) -> Html {
     html! {
         section.verdict { h1 { "Plan " (plan.name) " of " (cluster) } p { (plan.purpose) } (introduction) }
         section.card {

@@ -1,7 +1,7 @@
 //! Renders the table that shows how well each workload is protected: whether it can fail over, where its data
 //! is, when it was last backed up, and its recent outages.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use palisade_client::status::{Status, WorkloadStatus};
 
 use super::backups::JobRating;
@@ -60,7 +60,7 @@ fn worst_rating(jobs: impl Iterator<Item = JobRating>) -> Option<Rating> {
     jobs.max_by_key(|job| (job.rating.state, job.age_ms)).map(|job| job.rating)
 }
 
-pub(super) fn cell(view: &ClusterView<'_>, rating: Option<&Rating>) -> Markup {
+pub(super) fn cell(view: &ClusterView<'_>, rating: Option<&Rating>) -> Html {
     match rating {
         Some(rating) => value_with_freshness(view.is_fresh(), &rating_label(rating)),
         None => empty_cell(),
@@ -69,11 +69,11 @@ pub(super) fn cell(view: &ClusterView<'_>, rating: Option<&Rating>) -> Markup {
 
 struct WorkloadRow {
     worst_state: HealthState,
-    cells: Vec<Markup>,
+    cells: Vec<Html>,
 }
 
 /// Renders the section. `status` must include what each host reports about its replicas.
-pub(super) fn section(request: &PageRequest, view: &ClusterView<'_>, status: &Status) -> Markup {
+pub(super) fn section(request: &PageRequest, view: &ClusterView<'_>, status: &Status) -> Html {
     let backups = view.backups();
     let now_ms = now_ms();
     let shows_history = status.quorate && !request.app.source.is_fleet();
@@ -118,7 +118,7 @@ pub(super) fn section(request: &PageRequest, view: &ClusterView<'_>, status: &St
 }
 
 /// Renders the rows as one table. If there are too many, sorts them worst first and collapses the later ones.
-fn workload_tables(columns: &[&str], mut rows: Vec<WorkloadRow>) -> Markup {
+fn workload_tables(columns: &[&str], mut rows: Vec<WorkloadRow>) -> Html {
     let unhealthy_count = rows.iter().filter(|row| row.worst_state != HealthState::Healthy).count();
     let mut visible_count = rows.len();
     if rows.len() > MAX_VISIBLE_ROWS {

@@ -5,7 +5,7 @@
 
 use std::time::SystemTime;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use palisade_client::RestorePoint;
 use palisade_client::backups::{BackupListing, ListedBackup};
 use palisade_client::plans::{PlanRun, QuestionId};
@@ -58,7 +58,7 @@ pub(super) fn exact_backup_time(view: &ClusterView<'_>, plan: &str, input_text: 
 }
 
 /// Renders a table of backups, each with a button that chooses it.
-fn backup_choices(title: &str, backups: &[&ListedBackup]) -> Markup {
+fn backup_choices(title: &str, backups: &[&ListedBackup]) -> Html {
     let row = |backup: &&ListedBackup| {
         let id = &backup.id;
         vec![
@@ -83,7 +83,7 @@ pub(super) fn form(
     question: Option<QuestionId>,
     input_text: &str,
     error: &InputError,
-) -> (String, Markup) {
+) -> (String, Html) {
     let error_message = match error {
         InputError::Missing => None,
         InputError::Invalid(message) => Some(message),

@@ -1,6 +1,6 @@
 //! Renders the restores of backups that are in progress, each with a progress bar.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use palisade_client::running_restores::{self, RunningRestore};
 
 use super::widgets::{capitalize, progress_bar, state_label, value_with_freshness};
@@ -8,7 +8,7 @@ use crate::orders::ByteProgress;
 use crate::view::{ClusterView, HealthState, ViewScope};
 
 /// Renders the restores in `scope`, or nothing if there are none.
-pub(super) fn section(view: &ClusterView<'_>, scope: ViewScope<'_>) -> Markup {
+pub(super) fn section(view: &ClusterView<'_>, scope: ViewScope<'_>) -> Html {
     let mut restores =
         view.deciding_report.map(|report| running_restores::in_cluster(report.status())).unwrap_or_default();
     restores.retain(|restore| scope.contains([&restore.host], restore.workload.as_ref()));
@@ -27,7 +27,7 @@ pub(super) fn section(view: &ClusterView<'_>, scope: ViewScope<'_>) -> Markup {
     }
 }
 
-fn restore_progress(restore: &RunningRestore) -> Markup {
+fn restore_progress(restore: &RunningRestore) -> Html {
     let progress = &restore.progress;
     html! {
         @if let Some(trouble) = &restore.trouble { (state_label(HealthState::Alarm, trouble.predicate())) " " }

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use palisade_client::duration::format_whole_duration;
 use palisade_os::time::{checked_unix_ms, from_unix_ms, now_ms};
 
@@ -34,7 +34,7 @@ fn parse_unix_ms(time: &str) -> Option<u64> {
 
 /// Renders a `<time>` element that shows the given range of `time`. The attribute `data-from` lets the script
 /// show the same range of the local time.
-fn time_element(time: &str, range: Range<usize>) -> Markup {
+fn time_element(time: &str, range: Range<usize>) -> Html {
     let Some((datetime, visible)) = time.get(..range.end).zip(time.get(range.clone())) else {
         return text_markup(time);
     };
@@ -42,28 +42,28 @@ fn time_element(time: &str, range: Range<usize>) -> Markup {
 }
 
 /// Renders a time as `2026-12-23 14:03:21 UTC`.
-pub(super) fn date_time(time: &str) -> Markup {
+pub(super) fn date_time(time: &str) -> Html {
     time_element(time, DATE_AND_TIME)
 }
 
 /// Renders a time as `14:03:21.250 UTC`.
-pub(super) fn precise_time(time: &str) -> Markup {
+pub(super) fn precise_time(time: &str) -> Html {
     time_element(time, TIME_OF_DAY_WITH_MS)
 }
 
 /// Renders a Unix time as `2026-12-23 14:03:21 UTC`.
-pub(super) fn date_time_from_ms(time_ms: u64) -> Markup {
+pub(super) fn date_time_from_ms(time_ms: u64) -> Html {
     rfc3339(time_ms).map_or_else(|| text_markup("time unknown"), |time| date_time(&time))
 }
 
 /// Renders the time that lies `ago_ms` in the past. The date is included only if that is a day or more.
-pub(super) fn time_of_day_ago(ago_ms: u64) -> Markup {
+pub(super) fn time_of_day_ago(ago_ms: u64) -> Html {
     let time = rfc3339(now_ms().saturating_sub(ago_ms)).unwrap_or_default();
     time_element(&time, if ago_ms < DAY_MS { TIME_OF_DAY } else { DATE_AND_TIME })
 }
 
 /// Renders an ongoing duration as `for 6 min, since 13:57:01 UTC`, or nothing if it is unknown.
-pub(super) fn duration_since(duration_ms: Option<u64>) -> Markup {
+pub(super) fn duration_since(duration_ms: Option<u64>) -> Html {
     html! {
         @if let Some(ms) = duration_ms {
             " " small { "for " (format_whole_duration(ms)) ", since " (time_of_day_ago(ms)) }
@@ -72,7 +72,7 @@ pub(super) fn duration_since(duration_ms: Option<u64>) -> Markup {
 }
 
 /// Renders a text, turning each timestamp such as `2026-12-23T14:03:21Z` into a `<time>` element.
-pub(super) fn mark_up_timestamps(text: &str) -> Markup {
+pub(super) fn mark_up_timestamps(text: &str) -> Html {
     html! {
         @for word in text.split_inclusive(' ') {
             @match word.split_at_checked("2026-12-23T14:03:21Z".len()) {
@@ -87,7 +87,7 @@ pub(super) fn mark_up_timestamps(text: &str) -> Markup {
 ///
 /// The conversion to local time needs a date, so each time is assumed to be within 12 hours of
 /// `reference_time`.
-pub(super) fn mark_up_times_of_day(text: &str, reference_time: Option<&str>) -> Markup {
+pub(super) fn mark_up_times_of_day(text: &str, reference_time: Option<&str>) -> Html {
     let mut pieces = Vec::new();
     let mut prose_start = 0;
     for word_start in text.match_indices(' ').map(|(offset, _)| offset + 1) {
@@ -121,7 +121,7 @@ mod tests {
             Some("2026-12-31T23:59:59.500Z"),
         );
         assert_eq!(
-            markup.0,
+            markup.into_string(),
             r#"&lt;c&gt; was fenced at <time datetime="2027-01-01T00:00:01Z" data-from="11">00:00:01 UTC</time>, not at 99:00:00 or ä"#
         );
     }

@@ -1,7 +1,7 @@
 //! Renders the VMs (*guests*) that belong to no workload, and so would not be restarted if their host failed.
 //! This information is only available from a local agent, not through the telemetry broker.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use palisade_client::status::{HostUnprotectedGuests, UnprotectedGuestsReading};
 use palisade_config::OrderKind;
 
@@ -17,8 +17,8 @@ pub(super) fn section(
     request: &PageRequest,
     view: &ClusterView<'_>,
     hosts: &[HostUnprotectedGuests],
-) -> Markup {
-    let row = |host: &HostUnprotectedGuests, state: Markup, guests: String| {
+) -> Html {
+    let row = |host: &HostUnprotectedGuests, state: Html, guests: String| {
         vec![
             request.host_link(&host.host),
             value_with_freshness(view.fresh_report(&host.host).is_some(), &state),

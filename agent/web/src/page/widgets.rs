@@ -1,6 +1,6 @@
 //! Small templates and text helpers that all pages share.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use palisade_client::duration::format_whole_duration;
 use palisade_client::format_size;
 
@@ -24,13 +24,13 @@ pub(super) fn css_class(state: HealthState) -> &'static str {
 }
 
 /// Renders `text` as a badge in the style of `state`, or as plain text if the state is healthy.
-pub(super) fn state_label(state: HealthState, text: &str) -> Markup {
+pub(super) fn state_label(state: HealthState, text: &str) -> Html {
     html! {
         @if state == HealthState::Healthy { (text) } @else { span class={ "s " (css_class(state)) } { (text) } }
     }
 }
 
-pub(super) fn rating_label(rating: &Rating) -> Markup {
+pub(super) fn rating_label(rating: &Rating) -> Html {
     state_label(rating.state, &rating.text)
 }
 
@@ -38,7 +38,7 @@ pub(super) fn rating_label(rating: &Rating) -> Markup {
 ///
 /// A fresh value gets the class `value`, so that `assets/page.js` can mark it as unknown if the page stops
 /// receiving updates.
-pub(super) fn value_with_freshness(is_fresh: bool, content: &Markup) -> Markup {
+pub(super) fn value_with_freshness(is_fresh: bool, content: &Html) -> Html {
     html! {
         @if is_fresh { span.value { (content) } }
         @else { (state_label(HealthState::Unknown, "unknown")) " was " (content) }
@@ -46,7 +46,7 @@ pub(super) fn value_with_freshness(is_fresh: bool, content: &Markup) -> Markup {
 }
 
 /// Renders a message from a host. Text in backticks becomes code, and timestamps become `<time>` elements.
-pub(super) fn prose_with_commands(text: &str) -> Markup {
+pub(super) fn prose_with_commands(text: &str) -> Html {
     html! {
         @for (index, segment) in text.split('`').enumerate() {
             @let is_code = index % 2 == 1;
@@ -73,7 +73,7 @@ pub(super) fn strip_pids_and_errnos(text: &str) -> String {
 }
 
 /// Renders a table cell for a value that does not apply. On a phone, the stylesheet hides it.
-pub(super) fn empty_cell() -> Markup {
+pub(super) fn empty_cell() -> Html {
     html! { span.none { "–" } }
 }
 
@@ -136,7 +136,7 @@ impl<'a> Column<'a> {
 }
 
 /// Renders a responsive table of text columns. `name` is the label for screen readers.
-pub(super) fn table(name: &str, column_titles: &[&str], rows: &[Vec<Markup>]) -> Markup {
+pub(super) fn table(name: &str, column_titles: &[&str], rows: &[Vec<Html>]) -> Html {
     let columns: Vec<_> = column_titles.iter().copied().map(Column::text).collect();
     styled_table(name, TableStyle::Responsive, &columns, rows)
 }
@@ -148,8 +148,8 @@ pub(super) fn styled_table(
     name: &str,
     style: TableStyle,
     columns: &[Column<'_>],
-    rows: &[Vec<Markup>],
-) -> Markup {
+    rows: &[Vec<Html>],
+) -> Html {
     html! {
         table role="table" class=[style.css_class()] aria-label=(name) {
             thead role="rowgroup" {
@@ -174,12 +174,12 @@ pub(super) fn styled_table(
 }
 
 /// Renders a section with a heading and a table, or nothing if there are no rows.
-pub(super) fn titled_table(title: &str, column_titles: &[&str], rows: &[Vec<Markup>]) -> Markup {
+pub(super) fn titled_table(title: &str, column_titles: &[&str], rows: &[Vec<Html>]) -> Html {
     html! { @if !rows.is_empty() { section { h2 { (title) } (table(title, column_titles, rows)) } } }
 }
 
 /// Renders a progress bar with a caption, or nothing if the total size is unknown.
-pub(super) fn progress_bar(ByteProgress { done_bytes, total_bytes }: ByteProgress) -> Markup {
+pub(super) fn progress_bar(ByteProgress { done_bytes, total_bytes }: ByteProgress) -> Html {
     html! {
         @if let Some(percent) = done_bytes.saturating_mul(100).checked_div(total_bytes) {
             progress max="100" value=(percent.min(100)) aria-label="Progress" {}
@@ -193,9 +193,14 @@ pub(super) fn capitalize(text: &str) -> String {
     characters.next().into_iter().flat_map(char::to_uppercase).chain(characters).collect()
 }
 
-/// Escapes plain text for use where `Markup` is expected.
-pub(super) fn text_markup(text: impl AsRef<str>) -> Markup {
+/// Escapes plain text for use where `Html` is expected.
+pub(super) fn text_markup(text: impl AsRef<str>) -> Html {
     html! { (text.as_ref()) }
+}
+
+/// Whether a template has rendered nothing. `Html` offers no way to look at its text without consuming it.
+pub(super) fn is_empty(html: &Html) -> bool {
+    html.clone().into_string().is_empty()
 }
 
 #[cfg(test)]
@@ -207,7 +212,7 @@ mod tests {
             ("no (bmc: refused (os error 111)). <b>", "no (bmc: refused). &lt;b&gt;"),
             ("stop db (process hangs) (process 7", "stop db (process hangs) (process 7"),
         ] {
-            assert_eq!(super::prose_with_commands(text).0, expected);
+            assert_eq!(super::prose_with_commands(text).into_string(), expected);
         }
     }
 }

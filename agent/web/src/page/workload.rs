@@ -2,7 +2,7 @@
 
 use axum::extract::Path;
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use palisade_client::backups::ListedBackup;
 use palisade_client::duration::format_whole_duration;
 use palisade_client::status::{ReplicaRole, ReplicaStatus, Status, WorkloadStatus, join_with_or};
@@ -39,7 +39,7 @@ fn title_and_content(
     request: &PageRequest,
     view: &ClusterView<'_>,
     name: &str,
-) -> Result<(String, Markup), RequestError> {
+) -> Result<(String, Html), RequestError> {
     let (report, workload) = view.workload(name)?;
     let scope = ViewScope::Workload(name);
     let headline = headline(view, report.status(), workload);
@@ -96,7 +96,7 @@ fn headline(view: &ClusterView<'_>, status: &Status, workload: &WorkloadStatus) 
 }
 
 /// Shows what the workload consists of, and where it runs.
-fn overview_section(request: &PageRequest, view: &ClusterView<'_>, workload: &WorkloadStatus) -> Markup {
+fn overview_section(request: &PageRequest, view: &ClusterView<'_>, workload: &WorkloadStatus) -> Html {
     let inventory = view.cluster.inventory.workloads.get(&workload.name);
     // Addresses are listed separately, as virtual IPs.
     let parts =
@@ -130,7 +130,7 @@ fn overview_section(request: &PageRequest, view: &ClusterView<'_>, workload: &Wo
     }
 }
 
-fn protection_section(request: &PageRequest, view: &ClusterView<'_>, workload: &WorkloadStatus) -> Markup {
+fn protection_section(request: &PageRequest, view: &ClusterView<'_>, workload: &WorkloadStatus) -> Html {
     let ratings = protection::ratings(request, view, workload, &view.backups());
     html! {
         section.half {
@@ -144,7 +144,7 @@ fn protection_section(request: &PageRequest, view: &ClusterView<'_>, workload: &
     }
 }
 
-fn replica_table(request: &PageRequest, view: &ClusterView<'_>, workload: &WorkloadStatus) -> Markup {
+fn replica_table(request: &PageRequest, view: &ClusterView<'_>, workload: &WorkloadStatus) -> Html {
     let is_fresh = view.is_fresh();
     let row = |replica: &ReplicaStatus| {
         let state = if replica.state == ReplicaRole::Primary {
@@ -166,7 +166,7 @@ fn replica_table(request: &PageRequest, view: &ClusterView<'_>, workload: &Workl
 }
 
 /// Renders a section for each backup in `scope`, with the snapshots that can be restored.
-fn restore_point_sections(request: &PageRequest, view: &ClusterView<'_>, scope: ViewScope<'_>) -> Markup {
+fn restore_point_sections(request: &PageRequest, view: &ClusterView<'_>, scope: ViewScope<'_>) -> Html {
     let listing = |name: &str| {
         view.cluster.notes.backup_listings.get(name).filter(|listing| !listing.by_repository.is_empty())
     };
@@ -195,7 +195,7 @@ fn snapshot_table(
     view: &ClusterView<'_>,
     backup_name: &str,
     snapshots: &[&ListedBackup],
-) -> Markup {
+) -> Html {
     let plan_name = format!("restore-{backup_name}");
     let can_restore = view.plan(&plan_name).is_ok_and(|plan| plan.asks_restore_time)
         && request.may_give(OrderKind::PlanRun);
@@ -221,7 +221,7 @@ fn snapshot_table(
 
 /// Renders the availability charts and the list of outages. `unread_hosts` are those whose audit log is
 /// missing.
-fn outage_sections(view: &ClusterView<'_>, workload: &WorkloadStatus, unread_hosts: &[&str]) -> Markup {
+fn outage_sections(view: &ClusterView<'_>, workload: &WorkloadStatus, unread_hosts: &[&str]) -> Html {
     let now_ms = now_ms();
     let history = view.workload_history(workload, now_ms);
 
@@ -250,7 +250,7 @@ fn outage_sections(view: &ClusterView<'_>, workload: &WorkloadStatus, unread_hos
     }
 }
 
-fn outage_row(outage: &WorkloadOutage, now_ms: i64) -> Vec<Markup> {
+fn outage_row(outage: &WorkloadOutage, now_ms: i64) -> Vec<Html> {
     let duration = format_duration(outage.until_ms.unwrap_or(now_ms).abs_diff(outage.from_ms));
     let kind = if outage.planned {
         state_label(HealthState::Planned, "planned")

@@ -41,6 +41,10 @@ impl TlsConfig {
         }
         let name = ServerName::try_from(name.to_owned())
             .map_err(|_| format!("{name:?} is neither a host name nor an address"))?;
+        #[expect(
+            deprecated,
+            reason = "ring has no post-quantum key exchange, but is our only crypto library"
+        )]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let ca_verifier =
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build();

@@ -220,11 +220,11 @@ fn parse_sense(bytes: &[u8]) -> Option<Sense> {
 /// Parses the reply to READ KEYS. A key appears once for each path that is registered with it.
 pub(super) fn parse_keys(data: &[u8]) -> Result<Vec<ReservationKey>, DeviceError> {
     let list = reply_payload(data, "READ KEYS")?;
-    let keys = list.chunks_exact(8);
-    if !keys.remainder().is_empty() {
+    let (keys, remainder) = list.as_chunks();
+    if !remainder.is_empty() {
         return Err(malformed_reply_error("READ KEYS: the disk's answer is incomplete".into()));
     }
-    Ok(keys.filter_map(|key| key.try_into().ok().map(ReservationKey)).collect())
+    Ok(keys.iter().copied().map(ReservationKey).collect())
 }
 
 /// Parses the reply to READ RESERVATION.

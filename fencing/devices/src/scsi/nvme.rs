@@ -270,7 +270,7 @@ pub(super) fn parse_report(data: &[u8]) -> Result<Registrations, DeviceError> {
 
     let mut registrants = Vec::with_capacity(count);
     let mut holder = None;
-    for entry in list.chunks_exact(REPORT_ENTRY_BYTES) {
+    for entry in list.as_chunks::<REPORT_ENTRY_BYTES>().0 {
         let byte_at = |index: usize| entry.get(index).copied().unwrap_or_default();
         let key =
             ReservationKey::from_le_bytes(core::array::from_fn(|index| byte_at(ENTRY_KEY_OFFSET + index)));

@@ -305,7 +305,7 @@ impl ModelWorld {
     /// Saves the world. Must only be called between steps, when the engines have no pending actions.
     pub(super) fn snapshot(&self) -> WorldSnapshot {
         let serialize = |engine: &Option<Engine>| {
-            engine.as_ref().map(|engine| postcard::to_stdvec(engine).expect("an engine is plain data"))
+            engine.as_ref().map(|engine| postcard::to_vec(engine).expect("an engine is plain data"))
         };
         WorldSnapshot { state: self.state.clone(), engines: self.engines.iter().map(serialize).collect() }
     }

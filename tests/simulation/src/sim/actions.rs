@@ -50,7 +50,7 @@ impl SimWorld {
         if self.has_snapshot_round_trips()
             && let Some(process) = &mut self.machines[host].process
         {
-            let bytes = postcard::to_stdvec(&process.engine).expect("an engine is plain data");
+            let bytes = postcard::to_vec(&process.engine).expect("an engine is plain data");
             let restored: Engine = postcard::from_bytes(&bytes).expect("what was written is read");
             process.engine = restored.with_cluster(std::sync::Arc::clone(&self.cluster));
         }
