@@ -32,7 +32,7 @@ pub(crate) struct JournalRange<'a> {
 }
 
 /// Writes the certificate of the drill that is recorded under `note_name` to `output`.
-pub(crate) fn export_drill(note_name: &str, output: &Path) -> CommandResult {
+pub(crate) fn export_drill(note_name: &str, output: &Path) -> Result<(), CommandError> {
     let journal = Path::new(JOURNAL_PATH);
     let mut first_record = None;
     let mut final_report = None;
@@ -58,7 +58,7 @@ pub(crate) fn export_drill(note_name: &str, output: &Path) -> CommandResult {
         first_record,
         last_record,
     };
-    write_certificate(&range, journal, Path::new(CONFIG_PATH), Some(output))
+    write_certificate(&range, journal, Path::new(CONFIG_PATH), Some(output)).map(drop)
 }
 
 /// Creates and verifies the certificate for `range`. Writes it to the file `output`, or to standard output.

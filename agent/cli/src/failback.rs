@@ -170,5 +170,5 @@ fn move_home(cluster: &Cluster, name: &str, reason: &str) -> Result<(), CommandE
     };
     let effect = order_effect::move_effect(name, Some(&home));
     orders::give_with_target(OrderKind::Move, name, &home, reason)?;
-    WaitOptions::default().wait_for(effect).map(drop)
+    WaitOptions::default().wait_for(effect)
 }

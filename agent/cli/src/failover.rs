@@ -2,6 +2,7 @@
 //! host.
 
 use std::path::Path;
+use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::AGENT_SOCKET;
@@ -45,7 +46,7 @@ pub(crate) fn run(Options { on, to, restart, waiting }: &Options) -> CommandResu
     let kind = if *restart { OrderKind::MoveOrRestart } else { OrderKind::Move };
     orders::give_with_target(kind, &on.workload, to.as_deref().unwrap_or_default(), &on.reason)
         .map_err(|error| add_missing_prerequisites(error, &on.workload, to.as_deref()))?;
-    waiting.wait_for(effect)
+    waiting.wait_for(effect).map(|()| ExitCode::SUCCESS)
 }
 
 /// Appends to the error of a rejected move the prerequisite that each candidate host is missing. The local

@@ -66,7 +66,6 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches};
 
 /// Runs the command that the process's arguments select, and returns its exit status.
-#[must_use]
 pub fn main() -> ExitCode {
     palisade_os::disable_core_dumps();
 

@@ -6,7 +6,6 @@
 mod evacuation;
 
 use std::path::Path;
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -17,7 +16,7 @@ use palisade_client::status::{MigrationStatus, Status};
 use palisade_client::{AGENT_SOCKET, jobs};
 use palisade_os::wait;
 
-use crate::command::{CommandError, CommandResult, print};
+use crate::command::{CommandError, print};
 use crate::{agent_socket, terminal};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -49,14 +48,18 @@ impl WaitOptions {
     }
 
     /// Waits for the effect of an order that was accepted.
-    pub(crate) fn wait_for(&self, effect: OrderEffect<'_>) -> CommandResult {
+    pub(crate) fn wait_for(&self, effect: OrderEffect<'_>) -> Result<(), CommandError> {
         self.wait_for_since(effect, Instant::now())
     }
 
     /// Like [`Self::wait_for`], for an order that was sent at `sent_at`.
-    pub(crate) fn wait_for_since(&self, mut effect: OrderEffect<'_>, sent_at: Instant) -> CommandResult {
+    pub(crate) fn wait_for_since(
+        &self,
+        mut effect: OrderEffect<'_>,
+        sent_at: Instant,
+    ) -> Result<(), CommandError> {
         if self.no_wait {
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
         let result = self.follow(&mut effect, sent_at);
         warn_of_kills(&effect, sent_at);
@@ -72,7 +75,7 @@ impl WaitOptions {
     }
 
     /// Polls the status until the order has taken effect, has failed, or has timed out.
-    fn follow(&self, effect: &mut OrderEffect<'_>, sent_at: Instant) -> CommandResult {
+    fn follow(&self, effect: &mut OrderEffect<'_>, sent_at: Instant) -> Result<(), CommandError> {
         let mut timeout_start = Instant::now();
         let mut last_state = String::new();
         let mut has_announced_wait = false;
@@ -105,7 +108,7 @@ impl WaitOptions {
                     EffectProgress::Done(message) => {
                         line.clear();
                         print(&format!("{message}\n{}", unprotected_guest_notes(effect, &status)));
-                        return Ok(ExitCode::SUCCESS);
+                        return Ok(());
                     }
                     EffectProgress::Stuck(state) if !is_slow => last_state = state,
                     EffectProgress::Failed(reason) | EffectProgress::Stuck(reason) => {

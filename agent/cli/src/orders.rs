@@ -59,7 +59,7 @@ pub(crate) struct ResumeHostOptions {
 
 /// Sends an order about the host or workload `name`, or about the whole cluster if `name` is empty. Asks for
 /// confirmation if the order reduces protection.
-pub(crate) fn give(kind: OrderKind, name: &str, reason: &str, yes: bool) -> CommandResult {
+pub(crate) fn give(kind: OrderKind, name: &str, reason: &str, yes: bool) -> Result<(), CommandError> {
     confirm_and_send(Path::new(AGENT_SOCKET), kind, &OrderBody::new(name, reason), yes)
 }
 
@@ -70,13 +70,18 @@ pub(crate) fn give_with_duration(
     duration: &str,
     reason: &str,
     yes: bool,
-) -> CommandResult {
+) -> Result<(), CommandError> {
     let body = OrderBody { duration_ms: parse_duration_ms(duration)?, ..OrderBody::new(name, reason) };
     confirm_and_send(Path::new(AGENT_SOCKET), kind, &body, yes)
 }
 
 /// Sends an order about a workload and a target host, without asking for confirmation.
-pub(crate) fn give_with_target(kind: OrderKind, name: &str, to: &str, reason: &str) -> CommandResult {
+pub(crate) fn give_with_target(
+    kind: OrderKind,
+    name: &str,
+    to: &str,
+    reason: &str,
+) -> Result<(), CommandError> {
     send(
         Path::new(AGENT_SOCKET),
         kind,
@@ -85,7 +90,7 @@ pub(crate) fn give_with_target(kind: OrderKind, name: &str, to: &str, reason: &s
 }
 
 /// Sends an order that can lose data, after showing what would be lost and asking for confirmation.
-pub(crate) fn give_data_loss_order(kind: OrderKind, body: &OrderBody, yes: bool) -> CommandResult {
+pub(crate) fn give_data_loss_order(kind: OrderKind, body: &OrderBody, yes: bool) -> Result<(), CommandError> {
     check_reason(&body.reason)?;
     let socket = Path::new(AGENT_SOCKET);
     let losses = protection_losses(socket, kind, body);
@@ -99,7 +104,7 @@ pub(crate) fn give_data_loss_order(kind: OrderKind, body: &OrderBody, yes: bool)
     send(socket, kind, body)
 }
 
-fn confirm_and_send(socket: &Path, kind: OrderKind, body: &OrderBody, yes: bool) -> CommandResult {
+fn confirm_and_send(socket: &Path, kind: OrderKind, body: &OrderBody, yes: bool) -> Result<(), CommandError> {
     check_reason(&body.reason)?;
     terminal::confirm_losses(&protection_losses(socket, kind, body), yes)?;
     send(socket, kind, body)
@@ -133,12 +138,12 @@ fn failed_loss_query_warnings(error: &AgentError) -> Vec<String> {
 }
 
 /// Sends an order without asking for confirmation, and prints the agent's response.
-pub(crate) fn send(socket: &Path, kind: OrderKind, body: &OrderBody) -> CommandResult {
+pub(crate) fn send(socket: &Path, kind: OrderKind, body: &OrderBody) -> Result<(), CommandError> {
     send_quietly(socket, kind, body)?;
     if kind.warning.is_some() && !kind.is_for_jobs() {
         print_progress_hint(&body.subject);
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 pub(crate) fn print_progress_hint(name: &str) {
@@ -173,10 +178,12 @@ pub(crate) fn give_fence_order(
     if !waiting.should_wait() {
         print_progress_hint(&options.host);
     }
-    waiting.wait_for_since(
-        if kind == OrderKind::Fence { OrderEffect::Fenced(order) } else { OrderEffect::PoweredOn(order) },
-        sent_at,
-    )
+    waiting
+        .wait_for_since(
+            if kind == OrderKind::Fence { OrderEffect::Fenced(order) } else { OrderEffect::PoweredOn(order) },
+            sent_at,
+        )
+        .map(|()| ExitCode::SUCCESS)
 }
 
 /// Confirms and sends a fence order. Returns the accepted order and the time at which it was sent.
@@ -375,7 +382,7 @@ mod tests {
             (OrderKind::Arm, ""),
             (OrderKind::Stop, "db"),
         ] {
-            assert_eq!(run(kind, name).unwrap(), ExitCode::SUCCESS);
+            run(kind, name).unwrap();
         }
         let unknown = run(OrderKind::Stop, "q").unwrap_err();
         assert_eq!(
@@ -385,7 +392,7 @@ mod tests {
         assert_eq!(run(OrderKind::Drain, "q").unwrap_err().exit_status, 2);
         for (kind, name) in [(OrderKind::MaintenanceOn, "b"), (OrderKind::Disarm, "")] {
             let body = OrderBody { duration_ms: 14_400_000, ..OrderBody::new(name, "a new board") };
-            assert_eq!(confirm_and_send(&socket, kind, &body, false).unwrap(), ExitCode::SUCCESS);
+            confirm_and_send(&socket, kind, &body, false).unwrap();
             for duration in ["", "30", "min", "-1h", "0h", "soon"] {
                 assert_eq!(
                     give_with_duration(kind, name, duration, "x", false).unwrap_err().exit_status,

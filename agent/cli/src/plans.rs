@@ -65,7 +65,7 @@ pub(crate) fn give_order(
     at: Option<RestorePoint>,
     question: Option<QuestionId>,
     reason: &str,
-) -> CommandResult {
+) -> Result<(), CommandError> {
     orders::send(
         Path::new(AGENT_SOCKET),
         kind,

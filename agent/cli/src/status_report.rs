@@ -5,7 +5,6 @@ pub(crate) mod replicas;
 pub(crate) mod sites;
 
 use std::path::Path;
-use std::process::ExitCode;
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -20,7 +19,7 @@ use palisade_client::verdict::{
 use palisade_client::versions;
 use palisade_core::health::ProbeVerdict;
 
-use crate::command::{CommandError, CommandResult, format_ago, format_duration, format_table, print};
+use crate::command::{CommandError, format_ago, format_duration, format_table, print};
 use crate::{agent_socket, running_restores};
 
 /// How long to wait for the other members. Their replies only add notes, which must not delay the status
@@ -30,8 +29,8 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 const DAY_MS: u64 = 86_400_000;
 
 /// Prints the status, as `palisade status` does.
-pub(crate) fn show(socket: &Path, json: bool) -> CommandResult {
-    show_and_return_verdict(socket, json).map(|_| ExitCode::SUCCESS)
+pub(crate) fn show(socket: &Path, json: bool) -> Result<(), CommandError> {
+    show_and_return_verdict(socket, json).map(drop)
 }
 
 /// Prints the status, and returns its verdict.

@@ -102,7 +102,6 @@ fn parse_compact_time(digits: &str) -> Option<std::time::SystemTime> {
 }
 
 /// The entry point of `palisade-web`. Serves requests until the process is terminated.
-#[must_use]
 pub fn main() -> ExitCode {
     let options: Vec<_> = std::env::args_os().skip(1).collect();
     if !options.is_empty() && options != [CHECK_OPTION] {

@@ -1,5 +1,7 @@
 //! `palisade arm`: resumes automatic fencing before the time given to `palisade disarm` has run out.
 
+use std::process::ExitCode;
+
 use clap::Args;
 use palisade_config::OrderKind;
 
@@ -15,5 +17,5 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    orders::give(OrderKind::Arm, "", &options.reason, true)
+    orders::give(OrderKind::Arm, "", &options.reason, true).map(|()| ExitCode::SUCCESS)
 }

@@ -7,6 +7,8 @@ mod remove;
 mod replace;
 mod update;
 
+use std::process::ExitCode;
+
 use clap::{Args, Subcommand};
 use palisade_config::OrderKind;
 
@@ -43,6 +45,8 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         Command::Replace(options) => replace::run(options),
         Command::Remove(options) => remove::run(options),
         Command::Drain(options) => drain::run(options),
-        Command::Undrain(options) => orders::give(OrderKind::Undrain, &options.host, &options.reason, true),
+        Command::Undrain(options) => {
+            orders::give(OrderKind::Undrain, &options.host, &options.reason, true).map(|()| ExitCode::SUCCESS)
+        }
     }
 }

@@ -69,10 +69,10 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    keygen(options.kind, options.out.as_deref(), &options.config.config)
+    keygen(options.kind, options.out.as_deref(), &options.config.config).map(|()| ExitCode::SUCCESS)
 }
 
-pub(crate) fn keygen(kind: Kind, out: Option<&Path>, config_path: &Path) -> CommandResult {
+pub(crate) fn keygen(kind: Kind, out: Option<&Path>, config_path: &Path) -> Result<(), CommandError> {
     let loaded_config = load_cluster(config_path);
     let configured_keys =
         loaded_config.as_ref().map(|cluster| kind.configured_keys(cluster)).unwrap_or_default();
@@ -87,7 +87,7 @@ pub(crate) fn keygen(kind: Kind, out: Option<&Path>, config_path: &Path) -> Comm
         let instructions =
             write_witness_file(cluster, config_path).map_err(|error| add_credential_hint(name, error))?;
         print(&instructions);
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
 
     let path = out.or_else(|| active_witness_key_path(kind, configured_keys)).unwrap_or(kind.default_file());
@@ -120,7 +120,7 @@ pub(crate) fn keygen(kind: Kind, out: Option<&Path>, config_path: &Path) -> Comm
             "\nThe file for the witness's machine was not written: {reason}. Correct the cause, then run `palisade keygen witness`.\n"
         )),
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Loads the configuration. The error is a short reason that fits into another message.
@@ -267,7 +267,7 @@ mod tests {
 
     const NO_CONFIG: &str = "/nonexistent/cluster.toml";
 
-    fn generate(kind: Kind, path: &Path) -> CommandResult {
+    fn generate(kind: Kind, path: &Path) -> Result<(), CommandError> {
         keygen(kind, Some(path), Path::new(NO_CONFIG))
     }
 
@@ -275,7 +275,7 @@ mod tests {
     fn generated_key_is_loadable_and_never_overwritten() {
         let dir = TempDir::new();
         let path = dir.path().join("cluster.key");
-        assert_eq!(generate(Kind::Cluster, &path).unwrap(), ExitCode::SUCCESS);
+        generate(Kind::Cluster, &path).unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().mode() & 0o7777, 0o600);
         let first = secret::load_key(&SecretRef::File(path.clone())).unwrap();
         let error = generate(Kind::Witness, &path).unwrap_err();

@@ -1,5 +1,7 @@
 //! `palisade maintenance`: takes a host out of the cluster while an operator works on it.
 
+use std::process::ExitCode;
+
 use clap::{Args, Subcommand};
 use palisade_config::OrderKind;
 
@@ -42,10 +44,11 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     match &options.command {
         Command::On { host, length, reason, yes, waiting } => {
             orders::give_with_duration(OrderKind::MaintenanceOn, host, length, reason, *yes)?;
-            waiting.wait_for(OrderEffect::OutOfCluster(host))
+            waiting.wait_for(OrderEffect::OutOfCluster(host)).map(|()| ExitCode::SUCCESS)
         }
         Command::Off(options) => {
             orders::give(OrderKind::MaintenanceOff, &options.host, &options.reason, true)
+                .map(|()| ExitCode::SUCCESS)
         }
     }
 }

@@ -119,13 +119,13 @@ struct MakeOptions {
 
 pub(crate) fn run(options: &Options) -> CommandResult {
     match &options.command {
-        Command::Make(options) => make(options),
-        Command::Sign { file, key } => sign(file, key),
+        Command::Make(options) => make(options).map(|()| ExitCode::SUCCESS),
+        Command::Sign { file, key } => sign(file, key).map(|()| ExitCode::SUCCESS),
         Command::Send { file, config, wait } => send(file, config, *wait),
     }
 }
 
-fn make(options: &MakeOptions) -> CommandResult {
+fn make(options: &MakeOptions) -> Result<(), CommandError> {
     let kind = parse_order_kind(&options.order)?;
     let duration_ms = options.length.as_deref().map_or(Ok(0), parse_duration_ms)?;
     let validity = Duration::from_secs(parse_duration_ms(&options.counts)?.div_ceil(1000));
@@ -176,7 +176,7 @@ fn make(options: &MakeOptions) -> CommandResult {
         None => print(&message),
         Some(out) => write_new_file(out, message.as_bytes())?,
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Returns 16 random bytes in hexadecimal.
@@ -189,7 +189,7 @@ fn random_hex() -> Result<String, CommandError> {
 }
 
 /// Appends a signature to an order file.
-fn sign(file: &Path, key: &Path) -> CommandResult {
+fn sign(file: &Path, key: &Path) -> Result<(), CommandError> {
     let (message, _) = read_order_file(file)?;
     let (text, signatures) = split_signatures(&message);
     // Show the operator what is being signed.
@@ -203,7 +203,7 @@ fn sign(file: &Path, key: &Path) -> CommandResult {
     let failed = |error| CommandError::failed(format!("{}: {error}", file.display()));
     let mut file = OpenOptions::new().append(true).open(file).map_err(failed)?;
     file.write_all(signature.as_bytes()).and_then(|()| file.sync_all()).map_err(failed)?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn send(file: &Path, config: &Path, wait: Duration) -> CommandResult {

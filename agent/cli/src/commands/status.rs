@@ -60,7 +60,7 @@ fn run_with_socket(socket: &Path, options: &Options) -> CommandResult {
         Some(host) => check_before_reboot(socket, host, options.json),
         None if options.watch => watch::run(socket, options.interval),
         None if options.check => show_with_exit_status(socket, options.json),
-        None => show(socket, options.json),
+        None => show(socket, options.json).map(|()| ExitCode::SUCCESS),
     }
 }
 

@@ -110,7 +110,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         Command::Home(options) => failback::run(options),
         Command::Stop { on, yes, waiting } => {
             orders::give(OrderKind::Stop, &on.workload, &on.reason, *yes)?;
-            waiting.wait_for(OrderEffect::Stopped(&on.workload))
+            waiting.wait_for(OrderEffect::Stopped(&on.workload)).map(|()| ExitCode::SUCCESS)
         }
         Command::Start { on, accept_loss: true, yes, waiting } => {
             orders::give_data_loss_order(
@@ -118,17 +118,17 @@ pub(crate) fn run(options: &Options) -> CommandResult {
                 &OrderBody::new(&on.workload, &on.reason),
                 *yes,
             )?;
-            waiting.wait_for(OrderEffect::Runs(&on.workload))
+            waiting.wait_for(OrderEffect::Runs(&on.workload)).map(|()| ExitCode::SUCCESS)
         }
         Command::Start { on, waiting, .. } => {
             await_replicas(&on.workload);
             crate::guests::save_edits(&on.workload);
             orders::give(OrderKind::Start, &on.workload, &on.reason, true)?;
-            waiting.wait_for(OrderEffect::Runs(&on.workload))
+            waiting.wait_for(OrderEffect::Runs(&on.workload)).map(|()| ExitCode::SUCCESS)
         }
         Command::Unmanage { on, length, yes, waiting } => {
             orders::give_with_duration(OrderKind::Unmanage, &on.workload, length, &on.reason, *yes)?;
-            waiting.wait_for(OrderEffect::Unmanaged(&on.workload))
+            waiting.wait_for(OrderEffect::Unmanaged(&on.workload)).map(|()| ExitCode::SUCCESS)
         }
         Command::Manage { on, waiting } => {
             orders::give(OrderKind::Manage, &on.workload, &on.reason, true)?;
@@ -136,7 +136,11 @@ pub(crate) fn run(options: &Options) -> CommandResult {
             let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
             let should_run =
                 status.workload_named(&on.workload).is_some_and(|workload| workload.should_run());
-            if should_run { waiting.wait_for(OrderEffect::Runs(&on.workload)) } else { Ok(ExitCode::SUCCESS) }
+            if should_run {
+                waiting.wait_for(OrderEffect::Runs(&on.workload)).map(|()| ExitCode::SUCCESS)
+            } else {
+                Ok(ExitCode::SUCCESS)
+            }
         }
         Command::Restart(options) => restart::run(options),
         Command::Move(options) => failover::run(options),

@@ -305,7 +305,7 @@ impl<'a> ManagedWorkload<'a> {
             // confirm the stop, which it cannot do without quorum.
             return Ok(());
         }
-        WaitOptions::default().wait_for(OrderEffect::Stopped(&self.workload.name)).map(drop)
+        WaitOptions::default().wait_for(OrderEffect::Stopped(&self.workload.name))
     }
 
     fn begin_generation(&self) -> Result<NewDataGeneration<'a>, CommandError> {
@@ -388,7 +388,7 @@ impl<'a> ManagedWorkload<'a> {
         }
         let effect = crate::order_effect::move_effect(name, Some(local_host));
         orders::give_with_target(OrderKind::Move, name, local_host, &self.reason)?;
-        WaitOptions::UNTIL_RUNNING.wait_for(effect).map(drop)
+        WaitOptions::UNTIL_RUNNING.wait_for(effect)
     }
 
     /// Starts the workload, and waits until its health check passes.

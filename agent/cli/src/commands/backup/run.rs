@@ -56,7 +56,9 @@ pub(crate) fn run(options: &Options) -> CommandResult {
 fn save_and_pin(context: &BackupContext, backup: &LocalBackup, options: &Options) -> CommandResult {
     let result = context.save_now(backup, options.routine);
     if let Some(note) = &options.pin {
-        result.map_err(|error| CommandError::failed(format!("nothing was pinned: {}", error.message)))?;
+        if let Err(error) = result {
+            return Err(CommandError::failed(format!("nothing was pinned: {}", error.message)));
+        }
         return set_pin(backup, None, Some(note));
     }
     if result.is_ok() && !options.routine {

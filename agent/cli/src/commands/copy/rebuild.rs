@@ -1,5 +1,7 @@
 //! `palisade replica rebuild`: orders a host to delete its replica and copy the data from the primary again.
 
+use std::process::ExitCode;
+
 use clap::Args;
 use palisade_client::OrderBody;
 use palisade_config::OrderKind;
@@ -29,5 +31,5 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> CommandResult {
     let Options { workload, host, reason, yes } = options;
     let body = OrderBody { target_host: host.clone(), ..OrderBody::new(workload, reason) };
-    orders::give_data_loss_order(OrderKind::RebuildReplica, &body, *yes)
+    orders::give_data_loss_order(OrderKind::RebuildReplica, &body, *yes).map(|()| ExitCode::SUCCESS)
 }

@@ -1,5 +1,7 @@
 //! `palisade drill stop`: ends the running drill early, or clears the alarm about the last one.
 
+use std::process::ExitCode;
+
 use clap::Args;
 use palisade_config::OrderKind;
 
@@ -15,5 +17,5 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    orders::give(OrderKind::DrillStop, "", &options.reason, true)
+    orders::give(OrderKind::DrillStop, "", &options.reason, true).map(|()| ExitCode::SUCCESS)
 }

@@ -155,7 +155,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         })
         .collect();
     let protection = await_protection(&added);
-    check_none_left_out(&plan.objections).and(protection)
+    check_none_left_out(&plan.objections).and(protection.map(|()| ExitCode::SUCCESS))
 }
 
 /// Pushes cluster.toml again if it has a requested guest that the local agent does not know.
@@ -369,7 +369,7 @@ fn undo_adoption(hosts: &HostConnections, plan: &GuestAddPlan<'_>) {
 
 /// Waits until the agents report that each guest still runs on its host and, where expected, has a failover
 /// host. Prints the state of each guest.
-fn await_protection(guests: &[AddedGuest<'_>]) -> CommandResult {
+fn await_protection(guests: &[AddedGuest<'_>]) -> Result<(), CommandError> {
     let is_protected = |status: &Status, guest: &AddedGuest<'_>| {
         let Some(workload) = status.workload_named(&guest.workload) else { return false };
         let can_fail_over = workload.takeover_candidates.as_ref().is_some_and(|hosts| !hosts.is_empty());
@@ -401,7 +401,7 @@ fn await_protection(guests: &[AddedGuest<'_>]) -> CommandResult {
             "the guests were added, but not all are protected. To see the cause, run `palisade guest list`",
         ));
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Fails if `--all` has skipped any guests, so that a script can see that not every guest is protected.

@@ -1,6 +1,8 @@
 //! `palisade host drain`: orders the cluster to move all workloads off a host, and waits until they have
 //! moved.
 
+use std::process::ExitCode;
+
 use clap::Args;
 use palisade_config::OrderKind;
 
@@ -29,5 +31,5 @@ pub(crate) struct Options {
 
 pub(super) fn run(Options { host, reason, yes, waiting }: &Options) -> CommandResult {
     orders::give(OrderKind::Drain, host, reason, *yes)?;
-    waiting.wait_for(OrderEffect::Drained(host))
+    waiting.wait_for(OrderEffect::Drained(host)).map(|()| ExitCode::SUCCESS)
 }

@@ -1,5 +1,7 @@
 //! `palisade notify ack`: acknowledges the open incidents, which stops their reminders.
 
+use std::process::ExitCode;
+
 use clap::Args;
 use palisade_config::OrderKind;
 
@@ -15,5 +17,5 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    orders::give(OrderKind::Acknowledge, "", &options.reason, true)
+    orders::give(OrderKind::Acknowledge, "", &options.reason, true).map(|()| ExitCode::SUCCESS)
 }

@@ -1,5 +1,7 @@
 //! `palisade notify mute`: suppresses all notifications for a limited time.
 
+use std::process::ExitCode;
+
 use clap::Args;
 use palisade_config::OrderKind;
 
@@ -19,4 +21,5 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> CommandResult {
     orders::give_with_duration(OrderKind::Mute, "", &options.length, &options.reason, true)
+        .map(|()| ExitCode::SUCCESS)
 }

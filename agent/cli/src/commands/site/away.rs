@@ -1,6 +1,7 @@
 //! `palisade site away`: drains all hosts of a site, and waits until its workloads have left.
 
 use std::path::Path;
+use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::AGENT_SOCKET;
@@ -32,5 +33,5 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     let Options { site, reason, yes, waiting } = options;
     orders::require_known_site(&agent_socket::status(Path::new(AGENT_SOCKET))?, site)?;
     orders::give(OrderKind::SiteAway, site, reason, *yes)?;
-    waiting.wait_for(OrderEffect::SiteDrained(site))
+    waiting.wait_for(OrderEffect::SiteDrained(site)).map(|()| ExitCode::SUCCESS)
 }

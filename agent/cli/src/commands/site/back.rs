@@ -84,7 +84,7 @@ fn move_to_home_site(cluster: &Cluster, workload: &Workload, options: &Options) 
             })?;
     let move_effect = order_effect::move_effect(name, Some(&target_host));
     orders::give_with_target(OrderKind::Move, name, &target_host, reason)?;
-    WaitOptions::default().wait_for(move_effect).map(drop)
+    WaitOptions::default().wait_for(move_effect)
 }
 
 /// Returns the most preferred host at the workload's home site that can take the workload over now.

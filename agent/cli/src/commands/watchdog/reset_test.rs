@@ -44,7 +44,7 @@ impl WatchdogResetTest<'_> {
         let was_drained =
             agent_socket::status(Path::new(AGENT_SOCKET))?.host_named(name).is_some_and(|host| host.drained);
         let give_unless_already_drained =
-            |kind| if was_drained { Ok(()) } else { orders::give(kind, name, REASON, true).map(drop) };
+            |kind| if was_drained { Ok(()) } else { orders::give(kind, name, REASON, true) };
 
         give_unless_already_drained(OrderKind::Drain)?;
         let test_result = WaitOptions::default()

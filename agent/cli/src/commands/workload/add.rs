@@ -132,7 +132,11 @@ pub(super) fn run(options: &Options) -> CommandResult {
         "The workload stays in {CONFIG_PATH}. To correct it, run `palisade workload stop {name}`, edit that file, and run `palisade push` and \
          `palisade workload start {name}`"
     );
-    options.waiting.wait_for(OrderEffect::Runs(name)).map_err(|error| error.with_hint_if(true, &hint))
+    options
+        .waiting
+        .wait_for(OrderEffect::Runs(name))
+        .map_err(|error| error.with_hint_if(true, &hint))
+        .map(|()| ExitCode::SUCCESS)
 }
 
 /// Asks each host about the units and the containers of the new workload.

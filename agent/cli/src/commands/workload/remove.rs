@@ -129,7 +129,7 @@ pub(super) fn stop(name: &str, reason: &str) -> Result<(), CommandError> {
     agent_socket::give_order(Path::new(AGENT_SOCKET), OrderKind::Stop, &order, |name, known| {
         orders::unknown_name_error("workload", name, known)
     })?;
-    WaitOptions::default().wait_for(OrderEffect::Stopped(name)).map(drop)
+    WaitOptions::default().wait_for(OrderEffect::Stopped(name))
 }
 
 /// Rejects a workload that a backup refers to. Also rejects virtual machines and replicated databases, which

@@ -5,6 +5,7 @@
 //! operator interrupts the command.
 
 use std::path::Path;
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -110,5 +111,5 @@ pub(super) fn run(
         )));
     }
 
-    WaitOptions::default().wait_for(OrderEffect::Runs(name))
+    WaitOptions::default().wait_for(OrderEffect::Runs(name)).map(|()| ExitCode::SUCCESS)
 }

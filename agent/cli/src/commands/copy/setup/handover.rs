@@ -158,7 +158,7 @@ fn stop_and_declare_origin(plan: &SetupPlan, local_host: &TargetHost) -> Result<
 
 fn stop_workload(plan: &SetupPlan) -> Result<(), CommandError> {
     orders::give(OrderKind::Stop, &plan.workload, AUDIT_REASON, true)?;
-    WaitOptions::default().wait_for(OrderEffect::Stopped(&plan.workload)).map(drop)
+    WaitOptions::default().wait_for(OrderEffect::Stopped(&plan.workload))
 }
 
 /// Waits until the workload runs. If this command has stopped the workload (`was_stopped`), first orders the
@@ -167,7 +167,7 @@ fn await_workload_start(plan: &SetupPlan, was_stopped: bool) -> Result<(), Comma
     if was_stopped {
         orders::give(OrderKind::Start, &plan.workload, AUDIT_REASON, true)?;
     }
-    WaitOptions::default().wait_for(OrderEffect::Runs(&plan.workload)).map(drop)
+    WaitOptions::default().wait_for(OrderEffect::Runs(&plan.workload))
 }
 
 /// Undoes a handover that has failed in `stage`.
