@@ -289,7 +289,7 @@ fn snapshots_do_not_change_the_trace() {
     }
 }
 
-/// Checks the recovery time budgets of `agent/ARCHITECTURE.md` in virtual time. The benchmark measures them
+/// Checks the recovery time budgets of `tests/BUDGETS.md` in virtual time. The benchmark measures them
 /// in real time.
 #[test]
 fn recovery_is_within_its_budget() {

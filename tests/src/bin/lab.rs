@@ -221,7 +221,7 @@ enum Command {
         #[arg(long, exclusive = true)]
         prepare: bool,
     },
-    /// Plays the disasters of manual/reference/measured.md, and prints their table.
+    /// Plays the disasters of tests/MEASUREMENTS.md, and prints their table.
     Disasters {
         /// Only those whose name contains one of these texts.
         only: Vec<String>,

@@ -1,4 +1,4 @@
-//! Benchmarks failover time and resource use against the budgets in `agent/ARCHITECTURE.md`. Also provides
+//! Benchmarks failover time and resource use against the budgets in `tests/BUDGETS.md`. Also provides
 //! the statistics and the table output that the other measurements share.
 
 use std::path::{Path, PathBuf};

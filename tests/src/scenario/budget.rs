@@ -1,5 +1,5 @@
 //! Measures the resource usage of the agents and the witness, and checks it against the budgets in
-//! `agent/ARCHITECTURE.md`.
+//! `tests/BUDGETS.md`.
 //!
 //! Scenarios check only values that do not depend on the machine: memory, and the rate of event loop
 //! iterations ("turns"). CPU time depends on the machine and its load, so only the benchmark checks it

@@ -2,7 +2,7 @@
 //!
 //! Run it as `ask_bench PROGRAM`, where `PROGRAM` is the witness binary. The benchmark runs twice: through a
 //! local Mosquitto, and through a fake broker with almost no overhead, which isolates the witness's own
-//! performance. The exit status is 0 if the results are within the budgets in `agent/ARCHITECTURE.md`.
+//! performance. The exit status is 0 if the results are within the budgets in `tests/BUDGETS.md`.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "a benchmark may panic")]
 
 #[path = "../tests/witness/support/mod.rs"]

@@ -87,7 +87,7 @@ fn nothing_is_granted_in_the_silent_period() {
     );
 }
 
-/// See counterexample 2 in `PROTOCOL.md`.
+/// See counterexample 2 in `COUNTEREXAMPLES.md`.
 #[test]
 fn counterexample_2_a_delayed_request_does_not_replace_a_newer_lease() {
     let host_a = incarnation(0, 1);
@@ -168,7 +168,7 @@ fn a_full_table_evicts_the_least_recently_heard_incarnation() {
 }
 
 /// If a restart moved the vote to the other half of a split cluster, each half would fence the other. See
-/// counterexample 13 in `PROTOCOL.md`.
+/// counterexample 13 in `COUNTEREXAMPLES.md`.
 #[test]
 fn counterexample_13_a_restarted_witness_serves_the_incumbent_first() {
     let host_a = incarnation(0, 1);

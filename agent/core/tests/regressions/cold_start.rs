@@ -6,7 +6,7 @@
 //!
 //! The engine under test runs on host a, and the test plays the other hosts.
 //!
-//! A prefix such as `ce27` gives the number of a counterexample in `witness/proto/PROTOCOL.md`. A *reading*
+//! A prefix such as `ce27` gives the number of a counterexample in `witness/proto/COUNTEREXAMPLES.md`. A *reading*
 //! is a BMC's answer to a query of the power state.
 //!
 //! Tags such as SAFE-9 refer to the safety rules in `agent/ARCHITECTURE.md`.

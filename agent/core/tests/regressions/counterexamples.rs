@@ -1,4 +1,4 @@
-//! Replays the first counterexamples in `witness/proto/PROTOCOL.md`: message sequences that would break the
+//! Replays the first counterexamples in `witness/proto/COUNTEREXAMPLES.md`: message sequences that would break the
 //! protocol if one of its rules were missing. A prefix such as `ce02` gives the number of the counterexample.
 //! Numbers 1, 3 and 17 are unit tests of the engine, 13 is a test of the witness, and 18 is in
 //! `reservations.rs`.

@@ -5,7 +5,7 @@
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. The *watchdog bound* is the time
 //! within which a host promises to be reset by its watchdog. A prefix such as `ce62` gives the number of a
-//! counterexample in `witness/proto/PROTOCOL.md`.
+//! counterexample in `witness/proto/COUNTEREXAMPLES.md`.
 
 use palisade_core::action::{
     EngineAction, OrderRequest, ServiceHealth, WorkloadAction, WorkloadReport, WorkloadRunState,

@@ -6,7 +6,7 @@
 //! the cold start that formed it. During a cold start, a host takes a *lock*, which is a promise to follow
 //! one deciding host.
 //!
-//! A prefix such as `ce26` gives the number of a counterexample in `witness/proto/PROTOCOL.md`.
+//! A prefix such as `ce26` gives the number of a counterexample in `witness/proto/COUNTEREXAMPLES.md`.
 
 use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_core::record::Event;

@@ -4,7 +4,7 @@
 //! engines through a simulated network (see `world`). Neither kind uses a real clock, disk or socket.
 //!
 //! The prefix of a test's name refers to the rule that the test protects: `safe_4_` to a safety rule in
-//! `agent/ARCHITECTURE.md`, and `ce57_` to a counterexample in `witness/proto/PROTOCOL.md`.
+//! `agent/ARCHITECTURE.md`, and `ce57_` to a counterexample in `witness/proto/COUNTEREXAMPLES.md`.
 
 #![allow(
     clippy::unwrap_used,

@@ -5,7 +5,7 @@
 //! last host keeps reporting itself as *busy* with it.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ce60` gives
-//! the number of a counterexample in `witness/proto/PROTOCOL.md`.
+//! the number of a counterexample in `witness/proto/COUNTEREXAMPLES.md`.
 
 use palisade_core::action::{WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::guest::{GuestCondition, GuestReport};

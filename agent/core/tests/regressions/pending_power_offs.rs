@@ -5,7 +5,7 @@
 //! missed such an announcement waits before it fences.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ce57` gives
-//! the number of a counterexample in `witness/proto/PROTOCOL.md`.
+//! the number of a counterexample in `witness/proto/COUNTEREXAMPLES.md`.
 
 use palisade_core::action::{ExitKind, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::StateFileContent;

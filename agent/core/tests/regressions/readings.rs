@@ -6,7 +6,7 @@
 //! switch that is restarting. So `fence_delay` starts again when the BMC answers.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ce75` gives
-//! the number of a counterexample in `witness/proto/PROTOCOL.md`.
+//! the number of a counterexample in `witness/proto/COUNTEREXAMPLES.md`.
 //!
 //! Tags such as SAFE-4 refer to the safety rules in `agent/ARCHITECTURE.md`.
 

@@ -3,7 +3,7 @@
 //! Both sides raise an alarm, and a fixed rule decides which of them kills the workload. The sides may be
 //! members of one cluster, or two clusters. A *lineage* identifies a cluster by the event in which its first
 //! hosts formed it (a cold start). The side that *gives way* kills its instance. A prefix such as `ce59`
-//! gives the number of a counterexample in `witness/proto/PROTOCOL.md`.
+//! gives the number of a counterexample in `witness/proto/COUNTEREXAMPLES.md`.
 
 use palisade_core::action::{WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::persisted::{PersistedState, StateFileContent};

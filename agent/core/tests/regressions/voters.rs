@@ -6,7 +6,7 @@
 //! host.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ce70` gives
-//! the number of a counterexample in `witness/proto/PROTOCOL.md`.
+//! the number of a counterexample in `witness/proto/COUNTEREXAMPLES.md`.
 
 use palisade_core::action::ExitKind;
 use palisade_core::persisted::StateFileContent;

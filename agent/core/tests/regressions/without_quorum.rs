@@ -6,7 +6,7 @@
 //! elapsed.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ce76` gives
-//! the number of a counterexample in `witness/proto/PROTOCOL.md`.
+//! the number of a counterexample in `witness/proto/COUNTEREXAMPLES.md`.
 //!
 //! Tags such as SAFE-2 refer to the safety rules in `agent/ARCHITECTURE.md`.
 

@@ -21,7 +21,7 @@ pub struct MeasuredCluster {
     pub fast: bool,
 }
 
-/// The clusters whose recovery times are listed in `witness/proto/PROTOCOL.md`.
+/// The clusters whose recovery times are listed in `tests/MEASUREMENTS.md`.
 pub const MEASURED_CLUSTERS: [MeasuredCluster; 4] = [
     MeasuredCluster { name: "3 hosts, default", hosts: 3, witness: false, fast: false },
     MeasuredCluster { name: "2 + witness, default", hosts: 2, witness: true, fast: false },

@@ -1,5 +1,5 @@
 //! Checks that a harmless fault on one host does not interrupt the quorum of the other hosts. See
-//! `witness/proto/PROTOCOL.md`, counterexamples 13 and 14.
+//! `witness/proto/COUNTEREXAMPLES.md`, counterexamples 13 and 14.
 
 use super::faults::Fault;
 use super::world::SimWorld;

@@ -1,5 +1,5 @@
 //! Checks that the witness stays within its memory budget with 1,000 clusters (see "Budgets" in
-//! `agent/ARCHITECTURE.md`). Its speed is measured by `examples/ask_bench.rs`.
+//! `tests/BUDGETS.md`). Its speed is measured by `examples/ask_bench.rs`.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "a test may panic")]
 
 use std::time::Instant;

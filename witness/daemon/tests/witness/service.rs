@@ -196,7 +196,7 @@ fn an_invalid_cluster_file_is_skipped_at_startup() {
 }
 
 /// If a restart moved the vote to the other half of a split cluster, each half would fence the other. See
-/// counterexample 13 in `witness/proto/PROTOCOL.md`.
+/// counterexample 13 in `witness/proto/COUNTEREXAMPLES.md`.
 #[test]
 #[ignore = "needs mosquitto"]
 fn a_restarted_witness_is_silent_and_then_serves_incumbents_only() {
