@@ -281,7 +281,7 @@ mod tests {
         Incarnation::new(HostId::new(host).unwrap(), [number; 8])
     }
 
-    /// Covers counterexample 1 in `witness/proto/PROTOCOL.md`: a dead voter is removed while another host
+    /// Covers counterexample 1 in `witness/proto/COUNTEREXAMPLES.md`: a dead voter is removed while another host
     /// still counts its vote.
     #[test]
     fn ce01_dead_voter_is_removed_only_after_its_votes_have_expired() {
@@ -300,7 +300,7 @@ mod tests {
         assert!(!electorate.is_voter(incarnation(1, 1)) && electorate.is_dead(incarnation(1, 1)));
     }
 
-    /// Covers counterexample 17 in `witness/proto/PROTOCOL.md`: a death is forgotten while the incarnation is
+    /// Covers counterexample 17 in `witness/proto/COUNTEREXAMPLES.md`: a death is forgotten while the incarnation is
     /// still a voter.
     #[test]
     fn ce17_deaths_of_voters_are_kept_and_other_deaths_are_bounded() {

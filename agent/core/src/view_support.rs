@@ -261,7 +261,7 @@ mod tests {
         assert_eq!(tally(&support, &[host(0)].into(), Time(200)).quorum_until, None);
     }
 
-    /// Covers counterexample 3 in `witness/proto/PROTOCOL.md`: the view changes and changes back, and an old
+    /// Covers counterexample 3 in `witness/proto/COUNTEREXAMPLES.md`: the view changes and changes back, and an old
     /// vote is counted although the voter has since voted for another host.
     #[test]
     fn ce03_votes_stay_void_when_an_earlier_view_returns() {

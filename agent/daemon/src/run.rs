@@ -3,7 +3,7 @@
 //! The *engine* ([`palisade_core::Engine`]) is a state machine that makes all decisions and does no I/O. The
 //! *run loop* waits for one input, passes it to the engine, and executes the resulting actions in order. A
 //! late heartbeat can get this host powered off by the other hosts, so the loop has a real-time thread and
-//! never blocks. Slow work runs on the I/O thread ([`io_thread`]) or on the thread that writes the journal
+//! never blocks. Slow work runs on the I/O thread (`io_thread`) or on the thread that writes the journal
 //! (the audit log).
 //!
 //! An *incarnation* is one membership of this host in the cluster. It survives a restart of the agent, and

@@ -5,12 +5,12 @@
 //! a small document that the hosts replicate. So any host can send a notice, and all hosts know what has been
 //! sent.
 //!
-//! - [`incident_watcher`] polls the cluster, and [`problems`] and [`ups_incident`] derive problems from its
+//! - `incident_watcher` polls the cluster, and `problems` and `ups_incident` derive problems from its
 //!   status.
-//! - [`debounce`] waits until a problem has lasted long enough, and [`incidents`] adds it to an incident.
-//! - [`incident_note`] chooses the note, and [`delivery_schedule`] decides when which host sends.
-//! - [`job`] sends to one channel. [`message`] and [`webhook_formats`] build the message, and [`send`] and
-//!   [`curl`] transmit it.
+//! - `debounce` waits until a problem has lasted long enough, and `incidents` adds it to an incident.
+//! - `incident_note` chooses the note, and `delivery_schedule` decides when which host sends.
+//! - `job` sends to one channel. `message` and `webhook_formats` build the message, and `send` and
+//!   `curl` transmit it.
 
 mod curl;
 mod debounce;

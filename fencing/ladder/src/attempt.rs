@@ -2,7 +2,7 @@
 //!
 //! An *order* is a command that switches the device, and a *reading* is a query of its state. A device can
 //! acknowledge an order without carrying it out, so only a later reading counts as success (SAFE-4). Each try
-//! has up to three steps ([`AttemptStep`]):
+//! has up to three steps (`AttemptStep`):
 //!
 //! 1. Read the device, if the plan asks for that or an earlier order got no answer.
 //! 2. Send the order to switch.

@@ -3,7 +3,7 @@
 //! A *probe* is a configured test, such as a ping or a write to a storage, and a *sample* is the result of
 //! one run of it. Each probe has a task that takes samples. [`HostProbes`] grades them, and the engine is
 //! notified when the set of unhealthy probes changes. The *parts* of the host (drives, fans, file systems and
-//! so on) are checked by a separate program, which [`rounds`] starts.
+//! so on) are checked by a separate program, which `rounds` starts.
 //!
 //! This module only measures and reports. No other code waits for it, so a probe that hangs cannot delay the
 //! agent.

@@ -2,7 +2,7 @@
 //! 1.1).
 //!
 //! A resource agent gets the action (`start`, `stop` or `monitor`) as its argument, and its options as
-//! environment variables. This driver wraps [`CommandDriver`], and adds the OCF conventions and the timeouts
+//! environment variables. This driver wraps `CommandDriver`, and adds the OCF conventions and the timeouts
 //! from the resource agent's metadata.
 
 mod check;

@@ -213,7 +213,7 @@ pub(super) struct FetchRequest<'a> {
     pub(super) may_use_either_repository: bool,
 }
 
-/// The outcome of a successful [`FetchRequest`].
+/// The outcome of a successful `FetchRequest`.
 pub struct FetchResult {
     /// The point in time that the restored data represents.
     pub restored_to_time: SystemTime,
