@@ -17,7 +17,7 @@ use palisade_client::{AGENT_SOCKET, Status};
 use palisade_core::record;
 use palisade_os::wait;
 use protocol::{NoteTransport, members_local_last, newer_note};
-pub(crate) use protocol::{is_host_dead_or_departed, member_incarnations};
+pub(crate) use protocol::{is_host_outside_cluster, member_incarnations};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -137,7 +137,7 @@ pub(crate) fn assign_to_note_host(head: Option<&NoteHead>, status: &Status) -> J
     let Some(note_host) = head.and_then(|head| head.runs_on.as_ref()) else {
         return JobAssignment::NotAssigned("it has ended, or waits for an operator".to_owned());
     };
-    if is_host_dead_or_departed(&status.host, status) {
+    if is_host_outside_cluster(&status.host, status) {
         return JobAssignment::NotAssigned("this host is not a member".to_owned());
     }
     if !status.quorate {
@@ -145,7 +145,7 @@ pub(crate) fn assign_to_note_host(head: Option<&NoteHead>, status: &Status) -> J
     }
 
     let is_coordinator = status.coordinator.as_ref() == Some(&status.host);
-    if *note_host == status.host || (is_coordinator && is_host_dead_or_departed(note_host, status)) {
+    if *note_host == status.host || (is_coordinator && is_host_outside_cluster(note_host, status)) {
         JobAssignment::Assigned
     } else {
         JobAssignment::NotAssigned(format!("host {note_host} works on it"))

@@ -78,7 +78,7 @@ impl Job for DrillLeadJob {
             let is_late = now_ms().saturating_sub(drill.began_ms) > duration_ms(MAX_ORDER_AGE);
             match drill.stage {
                 _ if previous_leader != status.host
-                    && !notes::is_host_dead_or_departed(&previous_leader, status) =>
+                    && !notes::is_host_outside_cluster(&previous_leader, status) =>
                 {
                     return Err(format!("host {previous_leader} leads the drill"));
                 }

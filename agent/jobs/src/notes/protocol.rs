@@ -252,7 +252,7 @@ async fn persist_on_all_hosts<T>(
     let unreachable_hosts = status.hosts.iter().filter(|host| {
         offer.waits_for_unreachable
             && !status.view.contains(&host.name)
-            && !is_host_dead_or_departed(&host.name, &status)
+            && !is_host_outside_cluster(&host.name, &status)
             && host.state != HostState::Isolated
     });
 
@@ -308,8 +308,9 @@ pub(crate) async fn fetch_newer_notes<T>(transport: &impl NoteTransport<T>, stat
     is_complete
 }
 
-/// Whether no process of a host can work on a note any more: it is proven dead, or has left the cluster.
-pub(crate) fn is_host_dead_or_departed(host: &str, status: &Status) -> bool {
+/// Whether a host is not a member, so that none of its processes can work on a note. This includes hosts that
+/// are proven dead, have left the cluster, have never been heard, or are still joining.
+pub(crate) fn is_host_outside_cluster(host: &str, status: &Status) -> bool {
     status.host_named(host).is_none_or(|host| {
         host.is_out_of_cluster() || matches!(host.state, HostState::Unheard | HostState::Joining)
     })

@@ -36,7 +36,7 @@ impl EndPlansJob {
         let status = &self.status;
         let is_coordinator = status.coordinator.as_ref() == Some(&status.host);
         let is_responsible_for = |host: &String| {
-            *host == status.host || (is_coordinator && notes::is_host_dead_or_departed(host, status))
+            *host == status.host || (is_coordinator && notes::is_host_outside_cluster(host, status))
         };
         notes::read::<PlanRun>(note)
             .ok()?

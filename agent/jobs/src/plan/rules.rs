@@ -14,7 +14,7 @@ use palisade_config::{Plan, PlanStep};
 
 use super::step::StepExecutor;
 use super::{MAX_RESULT_BYTES, saved_steps, set_step_state};
-use crate::notes::{NoteChange, is_host_dead_or_departed, member_incarnations};
+use crate::notes::{NoteChange, is_host_outside_cluster, member_incarnations};
 use crate::truncate_line;
 
 /// The size of the block of answer numbers that each host uses while other hosts are absent. No run gets this
@@ -147,7 +147,7 @@ pub(super) fn take_over(
 ) -> Result<NoteChange<PlanRun>, String> {
     let mut run = run.filter(|run| run.state == PlanRunState::Running).ok_or("the plan is not running")?;
     let previous_host = std::mem::replace(&mut run.host, status.host.clone());
-    if previous_host != status.host && !is_host_dead_or_departed(&previous_host, status) {
+    if previous_host != status.host && !is_host_outside_cluster(&previous_host, status) {
         return Err(format!("host {previous_host} works on the plan"));
     }
 

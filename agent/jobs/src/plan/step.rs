@@ -198,7 +198,7 @@ impl StepExecutor<'_> {
             PlanStep::PowerOff => {
                 let status = agent::status().unwrap_or_default();
                 let has_ended = |(name, incarnation): (&String, &String)| {
-                    notes::is_host_dead_or_departed(name, &status)
+                    notes::is_host_outside_cluster(name, &status)
                         || status
                             .host_named(name)
                             .is_some_and(|host| host.incarnation.as_ref() != Some(incarnation))

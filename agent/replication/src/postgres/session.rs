@@ -35,10 +35,12 @@ pub(crate) struct LocalSession {
 }
 
 impl LocalSession {
+    /// Like [`LocalSession::log_in`], but returns the error as text.
     pub(crate) fn open(server: &LocalServer, application: &str) -> Result<Self, String> {
         Ok(Self::log_in(server, application)?)
     }
 
+    /// Connects to the local server as its superuser.
     pub(crate) fn log_in(server: &LocalServer, application: &str) -> Result<Self, PostgresClientError> {
         let target =
             ConnectTarget::Local { data: server.data_folder.clone(), database: "postgres".to_owned() };
@@ -113,7 +115,7 @@ impl LocalSession {
         row.ok_or_else(|| "PostgreSQL has returned no row".to_owned())
     }
 
-    /// Commits a transaction that needs the disk. A server that cannot write does not answer, or fails.
+    /// Commits a transaction that writes to the disk. The call hangs or fails if the storage is not writable.
     pub(crate) fn test_write(&mut self) -> Result<(), PostgresClientError> {
         self.client.run(async |client| client.batch_execute(LOCAL_WRITE).await)
     }
