@@ -108,10 +108,10 @@ fn check_make_login(
         format!("[cluster]\nname = \"lab\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n{device_config}");
     shell::write(&file, &cluster, 0o644)?;
     let fence_report = rack.run(palisade, &["check", "fences", &file.display().to_string()])?;
-    ensure(
-        fence_report.contains(&format!("works: login and privilege are correct. Identity: {GUID}")),
-        || fence_report.clone(),
-    )?;
+    // `ipmi_sim` does not report its GUID to its own host, so `describe` identifies it by its MAC address.
+    ensure(fence_report.contains("works: login and privilege are correct. Identity: 020000000001"), || {
+        fence_report.clone()
+    })?;
 
     let users = remote_ipmitool(&["user", "list", "1"])?;
     let palisade_users: Vec<&str> = users.lines().filter(|line| line.contains("palisade")).collect();
