@@ -185,10 +185,8 @@ impl ConfigReader<'_> {
                 let Ok((_, claimed)) = part.read(self) else { continue };
                 let conflict = seen.iter().find_map(|(other, claimed_earlier)| {
                     let is_shared = |resource: &&ExclusiveResource| {
-                        let is_same = claimed_earlier
-                            .resources
-                            .iter()
-                            .any(|earlier| earlier.identity == resource.identity);
+                        let is_same =
+                            claimed_earlier.resources.iter().any(|earlier| earlier.is_same_as(resource));
                         is_same && (!resource.is_host_local || other.shares_a_host_with(workload))
                     };
                     Some((*other, claimed_earlier, claimed.resources.iter().find(is_shared)?))

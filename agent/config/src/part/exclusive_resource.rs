@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::Range;
+use std::path::Path;
 
 /// The exclusive resources of one part.
 pub(crate) struct ExclusiveResources {
@@ -42,6 +43,16 @@ impl ExclusiveResource {
     pub(crate) fn address(ip: &str) -> Self {
         let ip = ip.parse().map_or_else(|_| ip.to_owned(), |ip: IpAddr| ip.to_string());
         Self::new("address", &ip, format!("address `{ip}`"), "address")
+    }
+
+    /// Whether both values name the same resource. Absolute paths are compared by their components, so
+    /// `/srv/x` and `/srv//x/` are the same.
+    pub(crate) fn is_same_as(&self, other: &Self) -> bool {
+        let is_same_word = |(this, other): (&String, &String)| {
+            if this.starts_with('/') { Path::new(this) == Path::new(other) } else { this == other }
+        };
+        self.identity.len() == other.identity.len()
+            && self.identity.iter().zip(&other.identity).all(is_same_word)
     }
 
     /// Returns the IP address, if this resource is one.

@@ -107,7 +107,7 @@ impl PartDefinition for Ocf {
         let agent = raw.agent.get_ref();
         let agent = agent.strip_prefix("ocf:").unwrap_or(agent);
         let options = raw.options();
-        let assignments = options.iter().map(|(name, value)| format!("{name}={value}"));
+        let assignments = options.iter().flat_map(|(name, value)| [name.clone(), value.clone()]);
         let invocation = ExclusiveResource {
             identity: [Self::NAME.to_owned(), agent.to_owned()].into_iter().chain(assignments).collect(),
             description: format!("resource agent `{agent}` with the same options"),

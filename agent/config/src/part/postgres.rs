@@ -71,8 +71,6 @@ impl PartDefinition for Postgres {
         let standby_timeout = read_standby_timeout(raw.standby_timeout.as_ref(), reader)?;
 
         let cluster = raw.cluster.get_ref();
-        let version_and_name =
-            cluster.split_once('/').and_then(|(version, name)| Some((version.parse().ok()?, name)));
         let is_valid_name = |name: &str| {
             !name.is_empty()
                 && name.chars().all(|character| {
@@ -80,7 +78,7 @@ impl PartDefinition for Postgres {
                 })
                 && !name.starts_with('-')
         };
-        match version_and_name {
+        match split_version_and_name(cluster) {
             Some((version, name)) if version >= MIN_VERSION && is_valid_name(name) => Ok(Self {
                 version,
                 name: name.to_owned(),
@@ -103,9 +101,14 @@ impl PartDefinition for Postgres {
 
     fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
         let cluster = raw.cluster.get_ref();
+        // The version is a number, so `15/main` and `015/main` are the same cluster.
+        let identity = match split_version_and_name(cluster) {
+            Some((version, name)) => format!("{version}/{name}"),
+            None => cluster.clone(),
+        };
         let resource = ExclusiveResource::new(
             Self::NAME,
-            cluster,
+            &identity,
             format!("PostgreSQL cluster `{cluster}`"),
             "PostgreSQL cluster",
         );
@@ -131,6 +134,12 @@ impl PartDefinition for Postgres {
             stop_command: format!("systemctl disable --now '{unit}'"),
         })
     }
+}
+
+/// Splits the name of a cluster, such as `15/main`.
+fn split_version_and_name(cluster: &str) -> Option<(u32, &str)> {
+    let (version, name) = cluster.split_once('/')?;
+    Some((version.parse().ok()?, name))
 }
 
 fn read_standby_timeout(

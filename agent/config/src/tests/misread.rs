@@ -34,6 +34,14 @@ fn safe_1_one_resource_in_two_notations_is_a_hazard() {
     let shared =
         |fstype: &str| format!("device = \"10.0.0.9:/srv\", directory = \"/srv\", fstype = \"{fstype}\"");
     let address = "address = \"10.0.0.50/24\"".to_owned();
+    let database = |cluster: &str| format!("postgres = \"{cluster}\"");
+    let replicated_folder = |folder: &str| {
+        format!(
+            "copy = {{ folder = \"{folder}\", promote = [\"/p\"], follow = [\"/f\"], stop = [\"/s\"], state = [\"/t\"] }}"
+        )
+    };
+    let command =
+        |start: &str| format!("command = {{ start = [{start}], stop = [\"/s\"], status = [\"/t\"] }}");
     for (first, second, expected) in [
         (filesystem(disk), agent("ocf:heartbeat:Filesystem", disk), Some("file system `/dev/sdb1`")),
         (filesystem(disk), filesystem(&disk.replace("/srv", "/mnt")), Some("file system `/dev/sdb1`")),
@@ -66,6 +74,24 @@ fn safe_1_one_resource_in_two_notations_is_a_hazard() {
             agent("heartbeat:LVM-activate", "vgname = \"v\", tag = \"x\""),
             Some("volume `v`"),
         ),
+        (database("17/shop"), database("017/shop"), Some("PostgreSQL cluster `017/shop`")),
+        (database("17/shop"), database("+17/shop"), Some("PostgreSQL cluster `+17/shop`")),
+        (database("17/shop"), database("18/shop"), None),
+        (replicated_folder("/srv/x"), replicated_folder("/srv/x/"), Some("replicated folder `/srv/x/`")),
+        (replicated_folder("/srv/x"), replicated_folder("/srv//./x"), Some("replicated folder `/srv//./x`")),
+        (replicated_folder("/srv/x"), replicated_folder("/srv/x2"), None),
+        (filesystem(disk), filesystem(&disk.replace("dev/", "dev//")), Some("file system `/dev//sdb1`")),
+        (
+            agent("heartbeat:apache", "configfile = \"/srv/web.conf\""),
+            agent("heartbeat:apache", "configfile = \"/srv//web.conf\""),
+            Some("resource agent `heartbeat:apache` with the same options"),
+        ),
+        (
+            command("\"/opt/run\", \"/srv/x\""),
+            command("\"/opt//run\", \"/srv/x/\""),
+            Some("this start command"),
+        ),
+        (command("\"/opt/run\", \"x\""), command("\"/opt/run\", \"x/\""), None),
     ] {
         let cluster = with_two_workloads(&first, &second);
         let Some(expected) = expected else {
