@@ -50,14 +50,14 @@ impl Redactor {
                 self.add(part.as_bytes());
             }
         }
-        self.add_url(value);
+        // A URL's query or password can contain `=`, so `value` may be only the end of the URL.
+        self.add_url(line.trim_end_matches(['"', '\'']));
     }
 
-    /// Adds the password and the path of a URL. The path of a webhook is often a token.
+    /// Adds the password of a URL, and its path and query, which in a webhook often hold a token.
     fn add_url(&mut self, url: &str) {
-        let Some((authority, path)) = url.split_once("://").and_then(|(_, rest)| rest.split_once('/')) else {
-            return;
-        };
+        let Some((_, rest)) = url.split_once("://") else { return };
+        let (authority, path) = rest.split_once('/').or_else(|| rest.split_once('?')).unwrap_or((rest, ""));
         if let Some((login, _)) = authority.rsplit_once('@') {
             let password = login.split_once(':').map_or(login, |(_, password)| password);
             self.add(password.as_bytes());
@@ -191,6 +191,9 @@ mod tests {
             "Authorization: Bearer geheim-2",
             "*:*:*:palisade:geheim-3",
             "https://hooks.example.org/T1/geheim-4",
+            "HTTPS_PROXY=http://palisade:geheim-5@proxy.example.org:3128",
+            "https://hooks.example.org?token=geheim-6",
+            "https://palisade:geheim-7@hooks.example.org/?room=ops",
             "-----BEGIN PRIVATE KEY-----\nMIGHAgEAMBMG\nByqGSM49AgEG\n-----END PRIVATE KEY-----\n",
         ] {
             redactor.add_file(file.as_bytes());
@@ -209,6 +212,9 @@ mod tests {
             "geheim-2",
             "geheim-3",
             "T1/geheim-4",
+            "geheim-5",
+            "token=geheim-6",
+            "geheim-7",
             "ByqGSM49AgEG",
             &token,
         ] {
