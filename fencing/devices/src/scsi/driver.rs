@@ -196,14 +196,10 @@ impl ScsiJob<'_> {
         }
 
         let victim_key = self.config.key_for(victim);
-        let preempt = ReservationCommand::PreemptAndAbort { key: own_key, victim: victim_key };
         let mut has_removed_key = false;
         for mut lun in self.open_luns()? {
-            if !lun.read_registrations(self)?.has_key(victim_key) {
-                continue;
-            }
-            match self.preempt_on_any_path(&mut lun, preempt) {
-                Ok(()) => has_removed_key = true,
+            match self.remove_key(&mut lun, own_key, victim_key) {
+                Ok(was_registered) => has_removed_key |= was_registered,
                 // The host has already lost access to some of its disks, so the error must not suggest that
                 // the command had no effect.
                 Err(error) if has_removed_key => {
@@ -216,6 +212,23 @@ impl ScsiJob<'_> {
             }
         }
         if has_removed_key { Ok(DeviceResponse::Acknowledged) } else { Ok(DeviceResponse::AlreadyInState) }
+    }
+
+    /// Removes `victim_key` from one disk. Returns whether the key was registered there.
+    fn remove_key(
+        &self,
+        lun: &mut LogicalUnit<'_>,
+        own_key: ReservationKey,
+        victim_key: ReservationKey,
+    ) -> Result<bool, DeviceError> {
+        if !lun.read_registrations(self)?.has_key(victim_key) {
+            return Ok(false);
+        }
+        self.preempt_on_any_path(
+            lun,
+            ReservationCommand::PreemptAndAbort { key: own_key, victim: victim_key },
+        )?;
+        Ok(true)
     }
 
     /// Tries `preempt` on each path until it succeeds. One path is enough, because all paths share the disk's

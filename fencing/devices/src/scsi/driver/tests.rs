@@ -41,6 +41,7 @@ struct FakeDisk {
     /// The path that holds the reservation.
     holder: Option<&'static str>,
     rejects_preempt: bool,
+    rejects_read_keys: bool,
 }
 
 /// A simulated failure of a path.
@@ -181,6 +182,11 @@ impl ScsiPath for FakePath {
     }
 }
 
+/// ILLEGAL REQUEST, INVALID FIELD IN CDB.
+fn invalid_field_reply() -> ScsiReply {
+    ScsiReply { status: 2, sense: vec![0x70, 0, 5, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0x24, 0], data: vec![] }
+}
+
 impl FakeDisk {
     fn execute(&mut self, path: &'static str, lun: &str, request: &ScsiRequest) -> ScsiReply {
         let reply_with_header = |body: Vec<u8>| {
@@ -192,6 +198,7 @@ impl FakeDisk {
                 let name = hex::decode(&digits[..16]).unwrap();
                 good_reply([&[0, 0x83, 0, 12, 1, 3, 0, 8][..], &name].concat())
             }
+            (PERSISTENT_RESERVE_IN, READ_KEYS) if self.rejects_read_keys => invalid_field_reply(),
             (PERSISTENT_RESERVE_IN, READ_KEYS) => {
                 reply_with_header(self.registered.values().flat_map(|key| key.0).collect())
             }
@@ -223,8 +230,7 @@ impl FakeDisk {
             // The only other order is PREEMPT AND ABORT.
             _ => {
                 if self.rejects_preempt {
-                    let invalid_field_in_cdb = vec![0x70, 0, 5, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0x24, 0];
-                    return ScsiReply { status: 2, sense: invalid_field_in_cdb, data: vec![] };
+                    return invalid_field_reply();
                 }
                 // Preempting a key that is not registered is a conflict (SPC-4 section 5.13.11.2.4).
                 if !self.registered.values().any(|key| *key == action_key) {
@@ -368,6 +374,15 @@ async fn a_partial_isolation_is_not_reported_as_a_refusal() {
     assert_eq!(
         run(&mut driver_for_a, DeviceCommand::Read, incarnation(0, 1)).await,
         Ok(DeviceResponse::Reading(DeviceReading::On))
+    );
+
+    // The second disk can also fail before the order, when its keys are read.
+    let (storage, mut driver_for_a) = set_up_two_hosts(&LUNS, PathFault::Dead).await;
+    storage.state().disks.get_mut(LUNS[1]).unwrap().rejects_read_keys = true;
+    let outcome = run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await.unwrap_err();
+    assert!(
+        matches!(&outcome, DeviceError::MalformedResponse { detail } if detail.contains("not from all")),
+        "{outcome}"
     );
 
     // If the first disk rejects the order, nothing has changed, and the error is a plain refusal.
