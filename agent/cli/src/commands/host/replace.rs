@@ -174,8 +174,19 @@ fn check_bmc_option(
     let mut errors = check_host_names(bmc_option.as_slice(), std::slice::from_ref(&host.name));
     if bmc_option.is_some() {
         errors.extend(membership::remote_site_bmc_error(config.cluster(), &host.name, host.site.as_deref()));
+        if find_bmc(config, host).is_none() {
+            errors.push(format!(
+                "--bmc: {} has no BMC in cluster.toml. Run the command without --bmc, and then add the BMC as a [[device]]",
+                host.name
+            ));
+        }
     }
     if errors.is_empty() { Ok(bmc_option) } else { Err(combine_errors(&errors)) }
+}
+
+fn find_bmc<'a>(config: &'a ConfigWithText, host: &ConfiguredHost) -> Option<&'a Device> {
+    let mut devices = config.cluster().devices_of(host.id);
+    devices.find(|device| matches!(device.kind, DeviceKind::Ipmi(_) | DeviceKind::Redfish(_)))
 }
 
 /// Returns the reasons why the machine with these `facts` cannot take the place of `old_host`.
@@ -260,8 +271,7 @@ impl Replacement<'_> {
         old_host: &ConfiguredHost,
         bmc_option: Option<&BmcOption>,
     ) -> Result<BmcUpdate, CommandError> {
-        let is_bmc = |device: &&Device| matches!(device.kind, DeviceKind::Ipmi(_) | DeviceKind::Redfish(_));
-        let Some(device) = config.cluster().devices_of(old_host.id).find(is_bmc) else {
+        let Some(device) = find_bmc(config, old_host) else {
             return Ok(BmcUpdate::default());
         };
         let needs_new_login = bmc_option.is_some()
