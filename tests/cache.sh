@@ -11,7 +11,7 @@ target=${CARGO_TARGET_DIR:-target}
 
 # cargo checks each crate itself, so the name only has to make a hit likely.
 libraries() {
-    echo "$cache/libraries-$({ rustc -vV && cat Cargo.lock Cargo.toml /etc/os-release; } | sha256sum | cut -c 1-12).tar"
+    echo "$cache/libraries-$({ rustc -vV && cat Cargo.lock Cargo.toml tests/cache.sh /etc/os-release; } | sha256sum | cut -c 1-12).tar"
 }
 
 case ${1-} in
@@ -32,9 +32,7 @@ case ${1-} in
         # Never a crate of this project: cargo compares its files by their times, and could take another checkout's build for this one's.
         # cargo also compares the times of the libraries, so the archive keeps fractions of seconds.
         (cd "$target" && for build in debug board ./*/debug ./*/board; do
-            [ -d "$build/deps" ] || continue
-            find "$build/.fingerprint" "$build/build" -mindepth 1 -maxdepth 1 ! -name '*palisade*'
-            find "$build/deps" \( -name '*.rlib' -o -name '*.rmeta' -o -name '*.so' \) ! -name '*palisade*'
+            [ ! -d "$build/build" ] || find "$build/build" -mindepth 1 -maxdepth 1 ! -name '*palisade*'
         done | tar --create --format=posix --files-from=-) >"$archive.$$"
         mv "$archive.$$" "$archive"
         ;;
