@@ -171,7 +171,7 @@ fn is_marked_unprotected(name: &str) -> Result<bool, String> {
 /// Fails if libvirt does not answer, or no longer has the guest.
 pub fn set_marked_unprotected(name: &str, is_marked: bool) -> Result<(), String> {
     let domain =
-        Domain::read_by_name(name)?.ok_or_else(|| format!("libvirt no longer has the guest {name}"))?;
+        Domain::read_by_name(name)?.ok_or_else(|| format!("the VM {name} no longer exists in libvirt"))?;
     let set_args = unprotected_mark::set_args(&domain.uuid.to_string());
     let mut args = if is_marked {
         set_args.iter().map(String::as_str).collect()
@@ -200,7 +200,7 @@ fn new_custody(host_name: &str, guest: &GuestSpec) -> GuestCustody {
 pub fn examine_candidate(guest: &GuestSpec) -> Result<AdoptionCandidate, String> {
     let definition = Domain::read(&guest.domain)?
         .and_then(|domain| domain.persistent.or(domain.running))
-        .ok_or_else(|| format!("libvirt no longer has the guest {}", guest.domain))?;
+        .ok_or_else(|| format!("the VM {} no longer exists in libvirt", guest.domain))?;
     let custody = new_custody("", guest);
     let state_folder = Some(custody.state_folder_for(&definition, None))
         .filter(|folder| *folder != custody.local_state.unshared_state_folder());
@@ -264,7 +264,7 @@ fn describe_write_problem(folder: &Path, is_next_to_disks: bool, error: &io::Err
     let problem = with_path(folder)(error);
     let is_nfs = statfs(folder).is_ok_and(|file_system| file_system.filesystem_type() == NFS_SUPER_MAGIC);
     if !is_nfs || error.kind() != ErrorKind::PermissionDenied {
-        return format!("{problem}. Name a shared directory that root may write with --state DIR");
+        return format!("{problem}. Use --state DIR to choose a shared directory that root can write to");
     }
     let name = if is_next_to_disks { SHARED_STATE_FOLDER } else { "." };
     format!(
@@ -307,7 +307,7 @@ pub(crate) fn find_start_obstacle(host: &GuestHost, guest: &GuestDefinition) -> 
         && !guest.has_huge_pages
     {
         reasons.push(format!(
-            "it needs {} of memory, and only {} are left. To overcommit, write `memory` for the host",
+            "it needs {} of memory, but only {} is left. To overcommit, set `memory` for the host",
             format_size(guest.memory_bytes),
             format_size(free_bytes)
         ));
@@ -346,7 +346,7 @@ pub fn check_host_fitness(
             return Ok(HostFitness::DisksNotShared(reason));
         }
         Ok(match find_start_obstacle(&host, &guest) {
-            _ if !has_libvirt => HostFitness::DisksNotShared("libvirt does not answer there".to_owned()),
+            _ if !has_libvirt => HostFitness::DisksNotShared("libvirt is not responding there".to_owned()),
             Some(obstacle) if obstacle.is_writable_disk => HostFitness::DisksNotShared(obstacle.reason),
             Some(obstacle) => HostFitness::MissingRequirement(obstacle.reason),
             None => passthrough::model_mismatch(&guest, guest_host, &candidate.passthrough_models)

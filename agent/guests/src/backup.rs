@@ -41,8 +41,8 @@ pub fn capture_state(name: &str) -> Result<(PathBuf, Vec<u8>), String> {
     let folder = local_state
         .state_location()
         .map_or_else(|| local_state.unshared_state_folder(), |location| location.folder.into());
-    let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no guest named {name}"))?;
-    let running = domain.running.as_ref().ok_or_else(|| format!("{name} does not run"))?;
+    let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no VM named {name}"))?;
+    let running = domain.running.as_ref().ok_or_else(|| format!("{name} is not running"))?;
     // The definition has to match the backup, which contains the disks of the running guest.
     let guest =
         domain.persistent.as_ref().filter(|persistent| persistent.has_same_disks(running)).unwrap_or(running);
@@ -66,9 +66,7 @@ pub fn capture_stopped_state(name: &str) -> Result<(String, (PathBuf, Vec<u8>)),
     let local_state = LocalGuestState::for_domain(name);
     let folder = local_state.state_location().map(|location| PathBuf::from(location.folder));
     if folder.as_deref().is_some_and(is_standby_volume) {
-        return Err(format!(
-            "DRBD lets no host read the disks of {name} while it is stopped. Start it first"
-        ));
+        return Err(format!("the DRBD disks of {name} cannot be read while it is stopped. Start it first"));
     }
     let (folder, saved) = folder
         .zip(devices::read_current_state(&local_state)?)
@@ -169,7 +167,7 @@ pub fn define_clone(name: &str, xml: &str, bytes: &[u8], folder: &Path) -> Resul
     libvirt::define(xml, &folder.join("second-guest.xml"))?;
     let guest = Domain::read_by_name(name)?.and_then(|domain| domain.persistent);
     state.install_firmware_files(
-        &guest.ok_or_else(|| format!("libvirt has no guest named {name}"))?,
+        &guest.ok_or_else(|| format!("libvirt has no VM named {name}"))?,
         folder,
         &LocalGuestState::for_domain(name),
     )

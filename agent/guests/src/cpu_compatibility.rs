@@ -68,8 +68,8 @@ fn group_running_guests(
     }
     // Only the outermost element of libvirt's XML ends at the beginning of a line.
     for xml in virsh(uri, &[&dump_commands.join("; ")], &[])?.trim().split_inclusive("\n</domain>") {
-        let (name, processor) = GuestProcessor::from_guest_xml(xml.trim())
-            .ok_or("`virsh dumpxml` has not printed a definition")?;
+        let (name, processor) =
+            GuestProcessor::from_guest_xml(xml.trim()).ok_or("`virsh dumpxml` did not print a definition")?;
         guests_by_processor
             .entry(processor)
             .or_default()

@@ -159,7 +159,7 @@ impl GuestCustody {
         let path = folder.join(STATE_FILE);
         let name = &self.guest.workload;
         format!(
-            "{} has no valid seal, so somebody outside of the cluster may have changed it. Read its definition with `jq -r .definition`. If that is right, run `palisade workload stop {name}` and `palisade guest define {name} --trust`",
+            "{} has no valid seal, so it may have been changed outside the cluster. Read its definition with `jq -r .definition`. If it is correct, run `palisade workload stop {name}` and `palisade guest define {name} --trust`",
             path.display()
         )
     }
@@ -220,12 +220,12 @@ impl GuestCustody {
             let device = device.display();
             let name = &self.guest.workload;
             return Some(format!(
-                "{device} is another disk than when the guest last ran. If you have replaced it, run `palisade workload stop {name}` and `palisade guest define {name}`"
+                "{device} is not the disk that the VM last ran with. If you have replaced it, run `palisade workload stop {name}` and `palisade guest define {name}`"
             ));
         }
         if restored.is_some_and(|restored| restored.needs_move_to_devices) {
             return Some(format!(
-                "{last_host} restores its devices. If that was interrupted, run `palisade restore` again"
+                "{last_host} is restoring its devices. If that was interrupted, run `palisade restore` again"
             ));
         }
 
@@ -283,7 +283,7 @@ impl GuestCustody {
             // A missing or damaged state is simply overwritten.
             let stored = StateReader::default().read(&saved.folder, &self.local_state).unwrap_or_default();
             if stored.is_some_and(|stored| saved.state.is_superseded_by(&stored)) {
-                return Err("its state was replaced while this host saved it".to_owned());
+                return Err("its state was replaced while this host was saving it".to_owned());
             }
         }
         self.overwrite_state(saved)
@@ -363,7 +363,7 @@ impl GuestCustody {
             return None;
         }
         Some(format!(
-            "this host has another guest named {}, with the UUID {existing_uuid}. Shut that one down, and rename it with `virsh domrename`",
+            "this host has another VM named {}, with the UUID {existing_uuid}. Shut that one down, and rename it with `virsh domrename`",
             guest.name
         ))
     }
@@ -399,14 +399,14 @@ impl GuestCustody {
     pub(crate) fn claim_running(&self, saved: Option<SavedGuestState>) -> Result<SavedGuestState, String> {
         let domain = self.domain_cache.read(self.name())?;
         let running =
-            domain.as_ref().and_then(|domain| domain.running.as_ref()).ok_or("the guest does not run")?;
+            domain.as_ref().and_then(|domain| domain.running.as_ref()).ok_or("the VM is not running")?;
         let mut saved = match saved {
             Some(saved) => saved,
             None => self.create_state(running)?,
         };
         if self.is_name_collision(&saved.state, running) {
             return Err(format!(
-                "the guest that runs here has another UUID than the protected one. Shut it down, and rename it with `virsh domrename`. To protect it instead, run `palisade guest remove {0}` and add it again",
+                "the VM running here has a different UUID from the protected one. Shut it down, and rename it with `virsh domrename`. To protect it instead, run `palisade guest remove {0}` and add it again",
                 self.guest.workload
             ));
         }
@@ -444,7 +444,7 @@ impl GuestCustody {
             && !disk_identity::is_disk_listed(&disk, &saved.state.vouched_shared_disks)
         {
             return Err(format!(
-                "only the running guest has {}, so no host has checked that it has the same disk. Attach it with `--config` too, or detach it",
+                "{} is attached only to the running VM, so no host has checked that it sees the same disk. Attach it with `--config` too, or detach it",
                 disk.display()
             ));
         }

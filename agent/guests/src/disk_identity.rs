@@ -252,13 +252,13 @@ impl GuestHost {
                 Some(true) => None,
                 None if is_vouched(path) => None,
                 Some(false) if layer.is_backing => Some(format!(
-                    "the backing file {location} of its disk {target} has another content here than on {other_host}. Copy it from there"
+                    "the backing file {location} of its disk {target} has different content here than on {other_host}. Copy it from there"
                 )),
                 Some(false) => Some(format!(
-                    "its disk {target}, {location}, is another disk here than on {other_host}. Give the guest a path below /dev/disk/by-id, or move the disk to shared storage"
+                    "its disk {target}, {location}, is not the same disk here as on {other_host}. Give the VM a path under /dev/disk/by-id, or move the disk to shared storage"
                 )),
                 None => Some(format!(
-                    "its disk {target}, {location}, may be another disk here than on {other_host}, because it has no WWID or UUID, and lies on no shared file system. If it is the same disk on all hosts, run `palisade guest add {name} --same-disk {location}`"
+                    "its disk {target}, {location}, may not be the same disk here as on {other_host}, because it has no WWID or UUID and is not on a shared file system. If it is the same disk on all hosts, run `palisade guest add {name} --same-disk {location}`"
                 )),
             }
         })
@@ -277,7 +277,7 @@ impl GuestHost {
             let local_size = format_size(local_size);
             let saved_size = format_size(saved_size);
             Some(format!(
-                "its disk {device} has {local_size} here, and {saved_size} on {other_host}. Rescan the device on this host, such as with `rescan-scsi-bus.sh -s` and `multipathd resize map`, or with `lvchange --refresh`"
+                "its disk {device} is {local_size} here, but {saved_size} on {other_host}. Rescan the device on this host, for example with `rescan-scsi-bus.sh -s` and `multipathd resize map`, or with `lvchange --refresh`"
             ))
         })
     }

@@ -151,7 +151,7 @@ pub fn run() -> Result<(), String> {
     for line in std::io::stdin().lock().lines() {
         let message = serde_json::from_str(&line.map_err(|error| error.to_string())?);
         match message.map_err(|error| {
-            format!("the agent is of another release: {error}. Run `systemctl restart palisade`")
+            format!("the agent is running a different release: {error}. Run `systemctl restart palisade`")
         })? {
             GuestKeeperCommand::Configure { host, guests, keys } => {
                 seal::set_keys(keys);
@@ -257,7 +257,7 @@ impl GuestKeeper {
             if entry.busy_since.take_if(|since| since.elapsed() > HANG_TIMEOUT).is_some() {
                 let reading = entry.reading.get_or_insert_default();
                 reading.start_obstacle = Some(format!(
-                    "its storage, or libvirt, has not answered for {} s",
+                    "its storage or libvirt has not responded for {} s",
                     HANG_TIMEOUT.as_secs()
                 ));
                 entry.lacks_storage = true;

@@ -30,7 +30,7 @@ use palisade_os::file::with_path;
 /// Returns a random token that is unique across hosts.
 fn unique_token() -> Result<String, String> {
     let bytes = ring::rand::generate::<[u8; 8]>(&ring::rand::SystemRandom::new());
-    Ok(hex::encode(bytes.map_err(|_| "the kernel gives no random numbers")?.expose()))
+    Ok(hex::encode(bytes.map_err(|_| "cannot get random numbers from the kernel")?.expose()))
 }
 
 /// Returns the path of a temporary file for passing input to another program.

@@ -68,7 +68,7 @@ fn virsh_with_limit<S: AsRef<std::ffi::OsStr>>(limit: TimeLimit, args: &[S]) -> 
     }
     let message = extract_errors(&output.stderr);
     Err(if is_connection_error(&message) {
-        VirshError::NoAnswer(format!("libvirt does not answer: {message}"))
+        VirshError::NoAnswer(format!("libvirt is not responding: {message}"))
     } else {
         VirshError::Refused(message)
     })
@@ -241,7 +241,7 @@ impl Domain {
         let (persistent, running) = definitions
             .next()
             .zip(definitions.next())
-            .ok_or("`virsh dumpxml` has not printed the definition")?;
+            .ok_or("`virsh dumpxml` did not print the definition")?;
         let persistent = persistent?;
         let mut running = running?;
 
@@ -262,7 +262,7 @@ impl Domain {
             .uuid
             .as_deref()
             .and_then(DomainRef::by_uuid)
-            .ok_or("`virsh dumpxml` has printed no UUID")?;
+            .ok_or("`virsh dumpxml` did not print a UUID")?;
         Ok(Some(Self {
             uuid,
             persistent: if is_defined { Some(persistent) } else { None },

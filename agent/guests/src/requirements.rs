@@ -228,10 +228,10 @@ impl GuestHost {
             HostRequirement::PassthroughDevice(description, path)
                 if !provided_later.devices && !path.exists() =>
             {
-                Some(format!("the {description} is not there"))
+                Some(format!("the {description} is missing"))
             }
             HostRequirement::PassthroughUsb(vendor, product) if !has_usb_device(*vendor, *product) => {
-                Some(format!("the USB device {vendor:04x}:{product:04x} is not there"))
+                Some(format!("the USB device {vendor:04x}:{product:04x} is missing"))
             }
             HostRequirement::Network(name) if self.is_network_inactive(name) => Some(format!(
                 "libvirt's network {name} is not active. Define it, and run `virsh net-autostart {name}` and `virsh net-start {name}`"
@@ -326,7 +326,7 @@ impl GuestHost {
                 Err(error) => {
                     if let VirshError::Refused(message) = error {
                         unreadable
-                            .push((*disk, format!("its disk {target}, {source}, is not there: {message}")));
+                            .push((*disk, format!("its disk {target}, {source}, is missing: {message}")));
                     }
                     continue;
                 }
@@ -374,7 +374,7 @@ impl GuestHost {
                 return None;
             }
             Some(format!(
-                "its disk {}, {1}, does not exist. Connect its storage. If a hook of libvirt makes this device at each start, run `palisade guest add {2} --same-disk {1}`",
+                "its disk {}, {1}, does not exist. Connect its storage. If a libvirt hook creates this device at each start, run `palisade guest add {2} --same-disk {1}`",
                 used.disk?.target,
                 device.display(),
                 palisade_libvirt::quote_for_shell(domain)
@@ -430,7 +430,7 @@ impl GuestHost {
             .filter(|(disk, _)| disk.copy_obstacle.is_none() || disk.is_encrypted);
         let (disk, image) = exclusive_images.find(|(_, image)| reading::is_locked(&image.path))?;
         Some(format!(
-            "its disk {}, {}, is still locked. An NFS 4 server keeps the locks of a lost host until their lease ends, by default for 90 s. The guest starts when the lock has ended",
+            "its disk {}, {}, is still locked. An NFS 4 server keeps the locks of a failed host until their lease expires, by default after 90 s. The VM starts when the lock is released",
             disk.target,
             image.path.display()
         ))
@@ -457,7 +457,7 @@ impl UsedStorage {
             "Mount its storage, or copy it".to_owned()
         } else if *is_writable {
             format!(
-                "Mount its storage. If the guest was deleted, run `palisade guest remove {}`",
+                "Mount its storage. If the VM was deleted, run `palisade guest remove {}`",
                 palisade_libvirt::quote_for_shell(domain)
             )
         } else {

@@ -148,7 +148,7 @@ impl TrialStart {
             Ok(_) => TrialResult::Passed,
             Err(VirshError::NoAnswer(_)) => return None,
             Err(VirshError::Refused(errors)) => {
-                TrialResult::Failed(format!("a trial start has failed: {}", stable_reason(&errors)))
+                TrialResult::Failed(format!("a trial start failed: {}", stable_reason(&errors)))
             }
         };
         result.write(&self.result_file);

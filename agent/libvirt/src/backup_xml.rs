@@ -38,8 +38,7 @@ pub struct WritableDisk {
 }
 
 fn parse(xml: &str) -> Result<Document<'_>, String> {
-    Document::parse(xml)
-        .map_err(|error| format!("the description of the virtual machine cannot be read: {error}"))
+    Document::parse(xml).map_err(|error| format!("the VM's definition cannot be read: {error}"))
 }
 
 /// Returns the children of `node` that have one of these names.
@@ -60,7 +59,7 @@ pub fn file_disks_to_save(xml: &str) -> Result<(Vec<WritableDisk>, Vec<String>),
         DiskSource::File(file) => Ok(file.into()),
         DiskSource::Device(_) | DiskSource::Volume { .. } | DiskSource::Network(_) | DiskSource::Empty => {
             Err(format!(
-                "disk {target} is not a file, and virtnbdbackup would leave it out. Save the guest with `restic`"
+                "disk {target} is not a file, and virtnbdbackup would leave it out. Save the VM with `restic`"
             ))
         }
     })
@@ -73,7 +72,7 @@ pub fn disks_to_save(
     resolve_path: impl Fn(&str, &DiskSource) -> Result<PathBuf, String>,
 ) -> Result<(Vec<WritableDisk>, Vec<String>), String> {
     let guest = GuestDefinition::parse(xml)
-        .map_err(|error| format!("the description of the virtual machine cannot be read: {error}"))?;
+        .map_err(|error| format!("the VM's definition cannot be read: {error}"))?;
 
     let mut writable_disks = Vec::new();
     let mut read_only_targets = Vec::new();

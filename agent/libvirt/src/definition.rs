@@ -230,7 +230,7 @@ impl GuestDefinition {
         }
         for disk in &file.disks {
             if !disk.is_optional && self.disk_source(&disk.target).is_none() {
-                differences.push(format!("it lacks the disk {}", disk.target));
+                differences.push(format!("it is missing the disk {}", disk.target));
             }
         }
 
@@ -239,11 +239,7 @@ impl GuestDefinition {
             (memory_mib(self), memory_mib(file), "MiB of memory"),
             (self.vcpu_count, file.vcpu_count, "processors"),
             (self.interface_count as u64, file.interface_count as u64, "network interfaces"),
-            (
-                self.passthrough_device_count() as u64,
-                file.passthrough_device_count() as u64,
-                "devices of the host",
-            ),
+            (self.passthrough_device_count() as u64, file.passthrough_device_count() as u64, "host devices"),
         ];
         for (actual, expected, unit) in counts {
             // A file may omit the memory size and let libvirt derive it from the NUMA cells. In such a file,
@@ -448,9 +444,9 @@ fn source_path(element: Node<'_, '_>) -> Option<PathBuf> {
 
 fn copy_obstacle(disk: Node<'_, '_>, is_encrypted: bool) -> Option<&'static str> {
     if child(disk, "shareable").is_some() {
-        Some("is shared with other guests")
+        Some("is shared with other VMs")
     } else if disk.attribute("device") == Some("lun") {
-        Some("is a SCSI device that is passed through")
+        Some("is a SCSI passthrough device")
     } else if is_encrypted {
         Some("is encrypted by QEMU, and its copy would not be")
     } else if child(disk, "transient").is_some() {
@@ -550,8 +546,8 @@ mod tests {
     fn special_disks_have_a_copy_obstacle() {
         for (disk, obstacle) in [
             ("<disk device='disk'>", None),
-            ("<disk device='lun'>", Some("is a SCSI device that is passed through")),
-            ("<disk><shareable/>", Some("is shared with other guests")),
+            ("<disk device='lun'>", Some("is a SCSI passthrough device")),
+            ("<disk><shareable/>", Some("is shared with other VMs")),
             ("<disk><encryption format='luks'/>", Some("is encrypted by QEMU, and its copy would not be")),
             ("<disk><transient/>", Some("loses its changes at each start")),
         ] {

@@ -75,7 +75,7 @@ fn custom_cpu_xml<'a, 'i: 'a>(source_xml: &str, elements: impl Iterator<Item = N
 #[must_use]
 pub fn missing_features(errors: &str) -> Option<&str> {
     let (_, reason) = errors.split_once("the CPU is incompatible with host CPU")?;
-    Some(reason.strip_prefix(": ").unwrap_or("libvirt names no feature"))
+    Some(reason.strip_prefix(": ").unwrap_or("libvirt does not say which feature"))
 }
 
 #[cfg(test)]

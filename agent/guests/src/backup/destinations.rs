@@ -90,7 +90,7 @@ pub(super) fn destination_in_place(
     let Some(current) = matching_disk(saved, all_saved, present) else {
         if let Some(other) = present.iter().find(|current| current.depends_on(&saved.path)) {
             return Err(format!(
-                "the guest no longer has disk {target}, and its disk {} now uses {}. Restore with --to DIR or --as DIR",
+                "the VM no longer has disk {target}, and its disk {} now uses {}. Restore with --to DIR or --as DIR",
                 other.disk.target,
                 saved.path.display()
             ));

@@ -144,7 +144,7 @@ pub fn preserve_device(
     let (domain, disk) = domain
         .as_ref()
         .zip(disk)
-        .ok_or_else(|| format!("{guest_name} does not run from {} on this host", image.display()))?;
+        .ok_or_else(|| format!("{guest_name} is not running from {} on this host", image.display()))?;
 
     // Opening with `O_EXCL` fails if the device is mounted, or is held by another driver such as LVM.
     let mut device_file =
@@ -203,7 +203,7 @@ fn copy_device(
         let chunk_mib = COPY_CHUNK_MIB.min(usable_bytes(copied_mib << 20)? >> 20);
         if chunk_mib == 0 {
             return Err(format!(
-                "{} has no room for the previous content of {}. Name another directory with --images",
+                "{} has no room for the previous content of {}. Choose another directory with --images",
                 file.parent().unwrap_or(file).display(),
                 device.display()
             ));
@@ -215,7 +215,7 @@ fn copy_device(
         stdout(&mut dd, Unlimited)?;
         copied_mib += chunk_mib;
         if fs::metadata(file).map_err(with_path(file))?.len() != device_bytes.min(copied_mib << 20) {
-            return Err(format!("{} lacks a part of {}", file.display(), device.display()));
+            return Err(format!("{} is missing part of {}", file.display(), device.display()));
         }
     }
     Ok(())
@@ -244,6 +244,8 @@ mod tests {
             assert!(fs::read(&file).unwrap() == content, "{usable_mib}");
         }
         assert!(copy_device(&device, 1 << 20, &file, |_| Ok(1000)).unwrap_err().contains("no room"));
-        assert!(copy_device(&device, 8 << 20, &file, |_| Ok(1 << 20)).unwrap_err().contains("lacks a part"));
+        assert!(
+            copy_device(&device, 8 << 20, &file, |_| Ok(1 << 20)).unwrap_err().contains("is missing part")
+        );
     }
 }

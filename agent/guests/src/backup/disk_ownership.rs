@@ -105,7 +105,7 @@ pub fn check_unused_by_other_guests(name: &str, paths: &[PathBuf]) -> Result<(),
         for guest in in_libvirt.chain([in_state]).flatten() {
             if let Some(path) = paths_to_check.iter().find(|path| uses(&guest, path)) {
                 return Err(format!(
-                    "{} is now a disk of guest {other}. Give that guest another disk, or restore with --as DIR",
+                    "{} is now a disk of VM {other}. Give that VM another disk, or restore with --as DIR",
                     path.display()
                 ));
             }

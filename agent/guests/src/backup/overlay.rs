@@ -115,7 +115,7 @@ pub(crate) fn start_obstacle(host: &GuestHost, guest: &GuestDefinition) -> Optio
     let disk = disks_on_backup(host, guest).into_iter().find(|disk| !is_served(&disk.socket))?;
     let (_, restoring_host) = disk.socket.file_name()?.to_str()?.split_once('.')?;
     Some(format!(
-        "{restoring_host} is still copying its disks from a backup. Until that ends, it can start only there, while that host reaches the repository"
+        "{restoring_host} is still copying its disks from a backup. Until that finishes, it can start only on that host, and only if the repository is reachable"
     ))
 }
 

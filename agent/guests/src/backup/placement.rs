@@ -22,7 +22,7 @@ use crate::requirements::GuestHost;
 use crate::state::{GuestState, LocalGuestState, SHARED_STATE_FOLDER};
 
 /// The hint that is appended to an error if the guest's storage is unavailable for a restore.
-pub const NEW_FOLDER_HINT: &str = "To restore the guest into a directory of your choice, add --to DIR";
+pub const NEW_FOLDER_HINT: &str = "To restore the VM into a directory of your choice, add --to DIR";
 
 /// The description of a guest in its backup.
 pub struct SavedGuest {
@@ -267,10 +267,7 @@ impl GuestPlacement {
         if paths_of(&present.disks) == self.present_paths {
             return Ok(());
         }
-        Err(format!(
-            "the disks of {} have changed during the restore. Run the command again",
-            self.guest.domain
-        ))
+        Err(format!("the disks of {} changed during the restore. Run the command again", self.guest.domain))
     }
 
     /// Writes the planned paths and formats into a saved definition.
@@ -311,7 +308,7 @@ fn resolve_only(
         [] => Ok(only.to_owned()),
         [path] => Ok(path.to_path_buf()),
         [_, _, ..] => Err(format!(
-            "{} is another disk now than in the backup. Name the disk by its target, such as --only vda",
+            "{} is no longer the disk that was backed up. Specify the disk by its target, such as --only vda",
             only.display()
         )),
     }
@@ -321,13 +318,13 @@ fn resolve_only(
 fn check_can_relocate(guest: &GuestSpec, saved: &SavedGuest) -> Result<(), String> {
     if guest.state_setting.as_deref().is_some_and(is_drbd_volume) {
         return Err(format!(
-            "{} is replicated by DRBD, so its disks cannot be files. Leave out --to. --replace creates lost volumes again",
+            "{} is replicated by DRBD, so its disks cannot be files. Omit --to. With --replace, lost volumes are recreated",
             guest.domain
         ));
     }
     if saved.state.is_none() {
         return Err(
-            "this backup has only disks, and --to needs the guest's definition too. Restore with --as DIR"
+            "this backup has only disks, and --to needs the VM's definition too. Restore with --as DIR"
                 .to_owned(),
         );
     }
@@ -344,7 +341,7 @@ fn check_disks_are_known(
 ) -> Result<(), String> {
     match (&present.definition, present.state_folder.as_deref(), saved.state_folder()) {
         (None, Some(current), Some(original)) if current != original => Err(format!(
-            "{} has moved since the backup, and this host cannot read its state in {}. Mount that storage, or run the command on the host that has run the guest last. {NEW_FOLDER_HINT}",
+            "{} has moved since the backup, and this host cannot read its state in {}. Mount that storage, or run the command on the host that last ran the VM. {NEW_FOLDER_HINT}",
             guest.domain,
             current.display()
         )),
@@ -382,7 +379,7 @@ fn check_xml_file_matches_destination(
         return Ok(());
     }
     Err(format!(
-        "disk {target} would be restored as the {format} image {}, but {} starts the guest from the {} image {}. So the guest would not get the restored data. Correct that file on every host first, or restore with `--as`",
+        "disk {target} would be restored as the {format} image {}, but {} starts the VM from the {} image {}. So the VM would not get the restored data. Correct that file on every host first, or restore with `--as`",
         path.display(),
         file.display(),
         xml_disk.format,

@@ -39,7 +39,7 @@ pub fn check_backup_authenticity(
             && trusted.iter().all(|definition| definition.xml_without_backing_files() != saved.xml)
         {
             return Err(format!(
-                "the backup has another definition of {name}, which no present key of this cluster has sealed"
+                "the backup has a different definition of {name}, which is not sealed with a current key of this cluster"
             ));
         }
     }
@@ -56,7 +56,7 @@ pub fn check_backup_authenticity(
     trusted_paths.extend(guest.storage.iter().map(|storage| storage.join(SHARED_STATE_FOLDER).join(name)));
     match paths.iter().find(|path| trusted_paths.iter().all(|trusted_path| trusted_path != *path)) {
         Some(path) => {
-            Err(format!("the backup names {}, which is not known as a disk of {name}", path.display()))
+            Err(format!("the backup refers to {}, which is not a known disk of {name}", path.display()))
         }
         None => Ok(()),
     }

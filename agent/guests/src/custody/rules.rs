@@ -28,7 +28,7 @@ impl<'a> SupersededDomain<'a> {
         let (Some(persistent), None) = (&domain.persistent, &domain.running) else { return Ok(None) };
         if state.definition()?.uuid != persistent.uuid {
             return Err(format!(
-                "this host has another guest named {}, with the UUID {}. Rename that one with `virsh domrename`",
+                "this host has another VM named {}, with the UUID {}. Rename that one with `virsh domrename`",
                 persistent.name, domain.uuid
             ));
         }

@@ -133,7 +133,7 @@ impl GuestCustody {
             }
             return Ok(Some(domain));
         }
-        Err("the guest's disks change all the time".to_owned())
+        Err("the VM's disks keep changing".to_owned())
     }
 
     fn record_block_jobs(&self, running: Option<&GuestDefinition>, state: &mut GuestState) {

@@ -37,7 +37,7 @@ impl GuestCustody {
             .and_then(|file| file.take(MAX_XML_LEN as u64 + 1).read_to_string(&mut text))
             .map_err(with_path(path))?;
         if text.len() > MAX_XML_LEN {
-            return Err(with_path(path)("not the definition of a guest: larger than 1 MiB"));
+            return Err(with_path(path)("not a VM definition: larger than 1 MiB"));
         }
 
         let definition = GuestDefinition::parse(&text).map_err(with_path(path))?;
@@ -64,13 +64,13 @@ impl GuestCustody {
         match (saved, self.local_state.state_location()) {
             (Some(saved), _) => Ok(saved),
             (None, Some(location)) => Err(format!(
-                "this host does not have the guest's saved state in {0}. Mount that storage here, or copy that folder along with the images. If the state is lost, run `palisade workload stop {1}`, and then `palisade guest define {1}` on the host that has run the guest last. If the guest's disks are not files on shared storage, write a shared directory as `state` into its table `libvirt`",
+                "this host does not have the VM's saved state in {0}. Mount that storage here, or copy that directory along with the images. If the state is lost, run `palisade workload stop {1}`, and then `palisade guest define {1}` on the host that last ran the VM. If the VM's disks are not files on shared storage, set `state` in its `libvirt` table to a shared directory",
                 location.folder, self.guest.workload
             )),
             (None, None) => {
                 Domain::read(self.name())?.and_then(|domain| domain.persistent).ok_or_else(|| {
                     format!(
-                        "libvirt has no guest named {} here, and no other host has saved its definition",
+                        "libvirt has no VM named {} here, and no other host has saved its definition",
                         self.name()
                     )
                 })
@@ -109,7 +109,7 @@ impl GuestCustody {
             Some(claim) if claim.host != self.host_name => {
                 format!("Start {}, which may have a newer one. Otherwise ", claim.host)
             }
-            Some(_) | None => "To go on, ".to_owned(),
+            Some(_) | None => "To continue, ".to_owned(),
         };
 
         if let Some(job) = block_jobs::find_undecided_job(&disks, state, block_jobs::target_lacks_data) {
@@ -118,12 +118,12 @@ impl GuestCustody {
         let reason = image_staleness::staleness_reason(&disks, &state.image_stamps, &ignored_images)?;
         let remedy = match &self.guest.xml {
             Some(file) => {
-                format!("write the newest image into {}, or move the other image away", file.display())
+                format!("point {} at the newest image, or move the other image away", file.display())
             }
             None => {
                 let name = &self.guest.workload;
                 format!(
-                    "run `palisade workload stop {name}` and `palisade guest define {name}`, write the newest image into the guest with `virsh edit`, remove its `backingStore` there, and start the workload"
+                    "run `palisade workload stop {name}` and `palisade guest define {name}`, point the VM at the newest image with `virsh edit`, remove its `backingStore` there, and start the workload"
                 )
             }
         };
@@ -138,10 +138,10 @@ impl GuestCustody {
         let name = &self.guest.workload;
         let remedy = match &self.guest.xml {
             Some(file) => {
-                format!("move {target} away, or write it into {} if the job was pivoted", file.display())
+                format!("move {target} away, or point {} at it if the job was pivoted", file.display())
             }
             None => format!(
-                "run `palisade workload stop {name}` and `palisade guest define {name}`, and start the workload. Only if the job was pivoted, write {target} into the guest with `virsh edit` before that start"
+                "run `palisade workload stop {name}` and `palisade guest define {name}`, and start the workload. If the job was pivoted, and only then, point the VM at {target} with `virsh edit` before you start it"
             ),
         };
         format!(
@@ -162,7 +162,7 @@ impl GuestCustody {
         let disks = self.disk_images(guest);
         let job = block_jobs::find_undecided_job(&disks, state, lacks_data)?;
         Some(format!(
-            "a block job may replace its disk {} with {} at any moment, so that this host could not tell which one is right. Finish the job with `virsh blockjob --pivot`, or end it with `--abort`",
+            "a block job may replace its disk {} with {} at any moment, and this host could then not tell which one is right. Finish the job with `virsh blockjob --pivot`, or cancel it with `--abort`",
             job.disk.display(),
             job.target.display()
         ))
@@ -227,7 +227,7 @@ impl GuestCustody {
         let disks_on_backup = overlay::disks_on_backup(&self.host, &guest);
 
         if Instant::now() > deadline {
-            return Err("another host may have started the guest meanwhile".to_owned());
+            return Err("another host may have started the VM in the meantime".to_owned());
         }
         // A file-based guest may also start while its state is unwritable, unless it has firmware state to
         // lose.
@@ -307,7 +307,7 @@ impl GuestCustody {
                 None => {
                     // `next_definition` usually has a more specific error.
                     self.next_definition(None)?;
-                    return Err("the guest has no definition".to_owned());
+                    return Err("the VM has no definition".to_owned());
                 }
             },
         };

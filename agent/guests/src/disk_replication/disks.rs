@@ -72,7 +72,7 @@ fn read_running(name: &str) -> Result<(Domain, GuestDefinition), String> {
     {
         return Ok((domain, running));
     }
-    Err(format!("{name} does not run"))
+    Err(format!("{name} is not running"))
 }
 
 /// Parses a line such as `cur=1024` in the output of `virsh blockjob --raw`.
@@ -82,7 +82,7 @@ fn parse_job_field(output: &str, prefix: &str) -> Option<u64> {
 
 fn disk_capacity(domain: &Domain, disk: &str) -> Result<u64, String> {
     palisade_libvirt::parse_disk_capacity(&domain.run_virsh(&["domblkinfo", "--device", disk])?)
-        .ok_or_else(|| format!("libvirt does not tell the size of disk {disk}"))
+        .ok_or_else(|| format!("libvirt does not report the size of disk {disk}"))
 }
 
 fn drbd_minor_of(source: &DiskSource) -> Option<u32> {
@@ -104,7 +104,7 @@ pub fn disk_destinations(name: &str, files: &[(u32, PathBuf)]) -> Result<Vec<(St
         Some((disk.target.clone(), files.iter().find(matches_disk)?.1.clone()))
     };
     Ok(guest
-        .ok_or_else(|| format!("libvirt has no guest named {name}"))?
+        .ok_or_else(|| format!("libvirt has no VM named {name}"))?
         .disks
         .iter()
         .filter_map(destination)
@@ -130,11 +130,11 @@ pub fn read_guest_facts(name: &str) -> Result<GuestFacts, String> {
     let disk_move_obstacle = if let Some((target, obstacle)) = special_disk {
         Some(format!("its disk {target} {obstacle}. Detach that disk, or use shared storage"))
     } else if writable_disks().next().is_none() {
-        Some("it has no disk that it writes to. Run the command without --copy".to_owned())
+        Some("it has no writable disk. Run the command without --copy".to_owned())
     } else if domain.persistent.is_none() {
-        Some("libvirt forgets it when it stops. Define it with `virsh define`".to_owned())
+        Some("it is transient, so libvirt forgets it when it stops. Define it with `virsh define`".to_owned())
     } else if domain.persistent.as_ref().is_some_and(|next| !next.has_same_disks(&guest)) {
-        Some("it gets other disks at its next start. Shut it down and start it first".to_owned())
+        Some("it will have different disks after its next start. Shut it down and start it first".to_owned())
     } else if has_snapshots {
         Some(
             "it has snapshots, which its new disks would not have. Delete them with `virsh snapshot-delete`"
@@ -202,7 +202,7 @@ fn copy_disks_in_format(
     may_start_jobs: bool,
     file_options: &[&str],
 ) -> Result<DiskCopyProgress, String> {
-    let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no guest named {name}"))?;
+    let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no VM named {name}"))?;
     // A guest that starts from an XML file has no persistent definition, so check whichever definitions
     // exist.
     if domain
@@ -216,10 +216,10 @@ fn copy_disks_in_format(
     let guest = domain
         .running
         .as_ref()
-        .ok_or_else(|| format!("{name} does not run. Start it, and run the command again"))?;
+        .ok_or_else(|| format!("{name} is not running. Start it, and run the command again"))?;
     if disks_to_move(guest, destinations).next().is_none() {
         return Err(format!(
-            "{name} uses its new disks, but its next start would not. Write them into its definition with `virsh edit {name}`"
+            "{name} uses its new disks, but its next start would not. Add them to its definition with `virsh edit {name}`"
         ));
     }
 
@@ -232,7 +232,7 @@ fn copy_disks_in_format(
         match &disk.copy_destination {
             Some((other, _)) if other != destination => {
                 return Err(format!(
-                    "another job copies disk {target} to {}. Let it end first",
+                    "another job is copying disk {target} to {}. Wait for it to finish",
                     other.display()
                 ));
             }
@@ -255,7 +255,7 @@ fn copy_disks_in_format(
             }
             None => {
                 return Err(format!(
-                    "copying disk {target} to {path} has failed, and the guest goes on with its old disk. See /var/log/libvirt/qemu/{name}.log"
+                    "copying disk {target} to {path} failed, and the VM is still using its old disk. See /var/log/libvirt/qemu/{name}.log"
                 ));
             }
         }
@@ -327,7 +327,7 @@ pub fn attach_or_resize(layout: &DrbdLayout, disk: &str) -> Result<String, Strin
             let args = [&attach[..], &["--source", &path, "--target", disk]].concat();
             domain.change_disk(&args).map_err(|error| {
             format!(
-                "libvirt does not attach the new disk: {}. If the guest has no free PCI slot, add a controller `pcie-root-port` with `virsh edit` and restart the guest, or attach the disk with `virsh attach-disk {} {path} sdz --targetbus scsi --cache none --persistent`. Then run the same command again",
+                "libvirt cannot attach the new disk: {}. If the VM has no free PCI slot, add a `pcie-root-port` controller with `virsh edit` and restart the VM, or attach the disk with `virsh attach-disk {} {path} sdz --targetbus scsi --cache none --persistent`. Then run the same command again",
                 String::from(error),
                 palisade_libvirt::quote_for_shell(layout.domain())
             )
@@ -337,7 +337,7 @@ pub fn attach_or_resize(layout: &DrbdLayout, disk: &str) -> Result<String, Strin
     let disk = attached.as_ref().map_or(disk, |(name, _)| name);
     match disk_capacity(&domain, disk)? {
         bytes if bytes == volume.bytes => Ok(disk.to_owned()),
-        bytes => Err(format!("the guest sees {bytes} bytes of disk {disk}, instead of {}", volume.bytes)),
+        bytes => Err(format!("the VM sees {bytes} bytes of disk {disk}, instead of {}", volume.bytes)),
     }
 }
 
@@ -358,13 +358,13 @@ fn attached_as<'a>(
         || persistent.is_some_and(|next| next.disks.iter().any(|candidate| is_on_volume(&candidate)))
     {
         return Err(format!(
-            "the volume of disk {disk} may have data, and is not attached. Attach it with `virsh attach-disk`, or restart the guest"
+            "the volume of disk {disk} may contain data, but is not attached. Attach it with `virsh attach-disk`, or restart the VM"
         ));
     }
     let mut all_disks = running.disks.iter().chain(persistent.iter().flat_map(|next| &next.disks));
     if all_disks.any(|candidate| candidate.target == disk) {
         return Err(format!(
-            "the guest has got another disk named {disk}. Give that disk another name with `virsh edit`"
+            "the VM now has another disk named {disk}. Give that disk another name with `virsh edit`"
         ));
     }
     Ok(None)
@@ -372,7 +372,7 @@ fn attached_as<'a>(
 
 /// Starts the guest with this name in libvirt.
 pub fn start_guest(name: &str) -> Result<(), String> {
-    let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no guest named {name}"))?;
+    let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no VM named {name}"))?;
     if domain.running.is_none() {
         domain.run_virsh(&["start"])?;
     }

@@ -120,7 +120,7 @@ pub fn read_storage_facts(name: &str, xml: Option<&str>) -> Result<HostStorageFa
     if layout.is_none() && (resource_file(name).exists() || values_of("resource").any(|other| other == name))
     {
         return Err(format!(
-            "DRBD already has a resource or a file named {name}, which Palisade has not made. Rename it in {RESOURCES_FOLDER}"
+            "DRBD already has a resource or a file named {name}, which Palisade did not create. Rename it in {RESOURCES_FOLDER}"
         ));
     }
 
@@ -154,7 +154,11 @@ fn check_prerequisites() -> Result<VolumeStates, String> {
             .ok_or_else(|| format!("the program {program} is missing. Install the package {package}"))?;
     }
     if VolumeStates::read().is_err_and(|error| error == DrbdStateError::NotLoaded) {
-        stdout(&mut command("modprobe", &["drbd"]), Unlimited).map_err(|error| format!("the running kernel has no module for DRBD ({error}). After an upgrade of the kernel, reboot first"))?;
+        stdout(&mut command("modprobe", &["drbd"]), Unlimited).map_err(|error| {
+            format!(
+                "the running kernel has no DRBD module ({error}). If the kernel was upgraded, reboot first"
+            )
+        })?;
     }
     let running = VolumeStates::read()?;
     let unit_state = stdout(&mut systemctl(&["is-enabled", "drbd.service"]), Unlimited);
@@ -243,7 +247,7 @@ pub fn ensure_volumes(layout: &DrbdLayout, host_name: &str) -> Result<(), String
 pub fn replace_volumes(layout: &DrbdLayout, host_name: &str) -> Result<(), String> {
     if resource_state(layout)?.is_some_and(|state| state.is_primary) {
         let name = &layout.name;
-        return Err(format!("{name} runs on this host. Run `palisade workload move {name}` first"));
+        return Err(format!("{name} is running on this host. Run `palisade workload move {name}` first"));
     }
     // Without the resource's file, `palisade keep-drbd` cannot attach a volume that is only half created.
     claim_resource_file(layout)?.remove().map_err(with_path(&resource_file(&layout.name)))?;
@@ -291,7 +295,7 @@ pub fn ensure_volume_group(disk: &str, base_name: &str) -> Result<String, String
         // SAFE-14: without `--yes`, LVM refuses a disk with a partition table, a file system or any other
         // signature.
         stdout(&mut command("vgcreate", &["--", &name.unwrap_or_default(), disk]), Unlimited).map_err(
-            |error| format!("{error}. Name an empty disk. `wipefs {disk}` shows what is on this one"),
+            |error| format!("{error}. Choose an empty disk. Run `wipefs {disk}` to see what is on this one"),
         )?;
     }
     find_group().ok_or_else(|| format!("LVM lists no volume group on {disk}"))
@@ -302,7 +306,7 @@ fn create_volumes(layout: &DrbdLayout, host_name: &str) -> Result<(), String> {
         .hosts
         .iter()
         .find(|layout_host| layout_host.host == host_name)
-        .ok_or("this host has no replica of the guest")?
+        .ok_or("this host has no replica of the VM")?
         .volume_group;
     let present = logical_volumes()?;
     let tag = layout.lvm_tag();
@@ -312,7 +316,7 @@ fn create_volumes(layout: &DrbdLayout, host_name: &str) -> Result<(), String> {
             let path = format!("{group}/{name}");
             match present.iter().find(|listed| listed.group == *group && listed.name == *name) {
                 Some(listed) if !listed.tags.contains(&tag) => {
-                    return Err(format!("the logical volume {path} does not belong to this guest"));
+                    return Err(format!("the logical volume {path} does not belong to this VM"));
                 }
                 Some(listed) if listed.bytes < *bytes => {
                     stdout(&mut command("lvextend", &[&size, &path]), Unlimited)?;

@@ -108,9 +108,9 @@ impl LayoutHost {
             .filter(|group| requested_group.is_none_or(|requested_group| requested_group == group.name));
         let group = groups.max_by_key(|group| group.free_bytes).ok_or_else(|| match requested_group {
             Some(requested_group) => {
-                format!("{host} has no volume group {requested_group}. `vgs` lists the groups there")
+                format!("{host} has no volume group {requested_group}. Run `vgs` there to list the groups")
             }
-            None => format!("{host} has no volume group of LVM. Make one with `vgcreate`"),
+            None => format!("{host} has no LVM volume group. Create one with `vgcreate`"),
         })?;
         Ok(Self {
             host: host.to_owned(),
@@ -140,7 +140,7 @@ impl DrbdLayout {
             return Err("DRBD and LVM cannot use its name. Rename it with `virsh domrename`".to_owned());
         }
         if hosts[0].node == hosts[1].node || hosts[0].address.is_ipv4() != hosts[1].address.is_ipv4() {
-            return Err("DRBD needs two hosts with different names in `uname -n`, whose addresses both have IPv4 or both have IPv6".to_owned());
+            return Err("DRBD needs two hosts with different names in `uname -n`, whose addresses are both IPv4 or both IPv6".to_owned());
         }
 
         let is_free = |port: &u16| facts.iter().all(|facts| !facts.used_ports.contains(port));
@@ -179,7 +179,7 @@ impl DrbdLayout {
     ) -> Result<(), String> {
         if self.disks().len() == MAX_DISKS {
             return Err(format!(
-                "a guest can have at most {MAX_DISKS} replicated disks. Use fewer and larger ones"
+                "a VM can have at most {MAX_DISKS} replicated disks. Use fewer and larger ones"
             ));
         }
         let own_minors = self.volumes.iter().map(|volume| &volume.minor);

@@ -52,12 +52,12 @@ impl GuestHost {
         let GuestDisk { target, source, .. } = disk;
         let is_empty = |drive: &GuestDisk| drive.target == *target && drive.source == DiskSource::Empty;
         let consequence = if running.is_some_and(|running| running.disks.iter().any(is_empty)) {
-            "The guest runs with an empty drive"
+            "The VM runs with an empty drive"
         } else {
-            "The guest cannot move here. After a crash, it would start here with an empty drive"
+            "The VM cannot move here. After a crash, it would start here with an empty drive"
         };
         Some(format!(
-            "{source} in its drive {target} {reason}. {consequence}. Repair that storage, or run `virsh change-media {} {target} --eject --config` on the guest's host",
+            "{source} in its drive {target} {reason}. {consequence}. Repair that storage, or run `virsh change-media {} {target} --eject --config` on the VM's host",
             palisade_libvirt::quote_for_shell(&guest.name)
         ))
     }
@@ -65,7 +65,7 @@ impl GuestHost {
     fn last_fault(&self, domain: &str, medium: &GuestDisk) -> Option<String> {
         match self.path_of(&medium.source) {
             Ok(_) => {}
-            Err(VirshError::Refused(message)) => return Some(format!("is not there ({message})")),
+            Err(VirshError::Refused(message)) => return Some(format!("is missing ({message})")),
             Err(VirshError::NoAnswer(_)) => return None,
         }
         let readings = self.disks.guest_readings(domain);

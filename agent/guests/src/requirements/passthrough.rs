@@ -33,7 +33,7 @@ pub(crate) fn model_mismatch(
     read_models(guest).into_iter().find_map(|(address, local_model)| {
         let expected = expected.get(&address).filter(|expected| **expected != local_model)?;
         Some(format!(
-            "the {address} is a {local_model} here, but the guest has used a {expected} on {other_host}"
+            "the {address} is a {local_model} here, but the VM has used a {expected} on {other_host}"
         ))
     })
 }

@@ -144,7 +144,7 @@ impl StorageReading {
             Self::Readable | Self::DeviceSize(_) | Self::StateStamp(_) | Self::Unknown => None,
             Self::Missing => Some("does not exist".to_owned()),
             Self::Failed(reason) => Some(format!("cannot be read ({reason})")),
-            Self::NoAnswerFor(_) => Some("does not answer".to_owned()),
+            Self::NoAnswerFor(_) => Some("is not responding".to_owned()),
         }
     }
 }

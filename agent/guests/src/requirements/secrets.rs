@@ -81,7 +81,7 @@ impl GuestHost {
     pub(super) fn secret_obstacle(&self, secret: &LibvirtSecret) -> Option<String> {
         match self.secret(secret) {
             SecretValue::NotDefined => {
-                Some(format!("libvirt lacks the secret {secret}. Define it with its value"))
+                Some(format!("libvirt does not have the secret {secret}. Define it and set its value"))
             }
             SecretValue::NotSet(uuid) => Some(format!(
                 "libvirt's secret {secret} has no value. Run `virsh secret-set-value {uuid} --interactive`"
@@ -108,7 +108,7 @@ impl GuestHost {
             return None;
         }
         Some(format!(
-            "the value of libvirt's secret {secret} does not open its disk {}. Correct it with `virsh secret-set-value`",
+            "the value of libvirt's secret {secret} does not unlock its disk {}. Correct it with `virsh secret-set-value`",
             disk.target
         ))
     }

@@ -136,7 +136,7 @@ impl GuestState {
             return None;
         }
         Some(format!(
-            "its UEFI variables would be written to {}, outside of libvirt's folders. Create that folder, or move the file to {} and correct `nvram` with `virsh edit`",
+            "its UEFI variables would be written to {}, outside libvirt's directories. Create that directory, or move the file to {} and correct `nvram` with `virsh edit`",
             path.display(),
             libvirt::NVRAM_FOLDER
         ))

@@ -118,7 +118,7 @@ impl LocalGuestState {
     /// Appends a seal to the JSON of a state.
     pub(crate) fn seal(&self, json: &[u8]) -> Result<Vec<u8>, String> {
         let keys = keys()?;
-        Ok(append_seal(keys.0.first().ok_or("the key of the cluster cannot be read")?, &self.name, json))
+        Ok(append_seal(keys.0.first().ok_or("the cluster key cannot be read")?, &self.name, json))
     }
 
     /// Whether these bytes are sealed with a key that this host has.

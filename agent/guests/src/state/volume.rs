@@ -102,18 +102,18 @@ pub(crate) fn is_blank_volume(disk: &Path) -> bool {
 pub(super) fn write(volume: &Path, state: &[u8]) -> Result<(), String> {
     let file = File::options().read(true).write(true).open(volume);
     let file = file.map_err(|error| {
-        with_path(volume)(format!("{error}. Only the host that runs the guest can save its state"))
+        with_path(volume)(format!("{error}. Only the host that runs the VM can save its state"))
     })?;
     let (slot_bytes, headers) = read_headers(&file).map_err(with_path(volume))?;
     if headers.is_empty() && !is_blank(&file, slot_bytes * 2).map_err(with_path(volume))? {
         return Err(with_path(volume)(
-            "this volume has other data, which Palisade does not overwrite. Set `state` to a volume that has only zeros",
+            "this volume contains other data, which Palisade does not overwrite. Set `state` to a volume that contains only zeros",
         ));
     }
     let length = state.len() as u64;
     if HEADER_BYTES + length > slot_bytes {
         return Err(with_path(volume)(format!(
-            "a state of {length} bytes is too large for this volume. Delete some snapshots of the guest"
+            "a state of {length} bytes is too large for this volume. Delete some snapshots of the VM"
         )));
     }
 
@@ -211,7 +211,7 @@ mod tests {
         let volume = tempfile::NamedTempFile::new().unwrap();
         let disk = [&[0; 510][..], &[0x55, 0xaa], &[0; 512]].concat();
         std::fs::write(volume.path(), &disk).unwrap();
-        assert!(write(volume.path(), b"state").unwrap_err().contains("has other data"));
+        assert!(write(volume.path(), b"state").unwrap_err().contains("contains other data"));
         assert_eq!(std::fs::read(volume.path()).unwrap(), disk);
     }
 }

@@ -67,7 +67,7 @@ impl GuestThread {
                 let role = HostRole { is_active, is_responsible };
                 lacks_storage = self.check_start(&guest, saved, role, &mut reading);
                 if is_active && self.lacks_shared_state_folder(&guest, saved) {
-                    let reason = "it has no image file beside which its state could lie. Write a shared directory as `state` into its table `libvirt`";
+                    let reason = "it has no image file next to which its state could be stored. Set `state` in its `libvirt` table to a shared directory";
                     reading.not_saved_reason = Some(reason.to_owned());
                 }
             }
@@ -210,7 +210,7 @@ impl GuestThread {
             return None;
         }
         Some(format!(
-            "{}. Bring {} up to date on every host, or run `palisade guest add {}`, after which libvirt's definition counts",
+            "{}. Update {} on every host, or run `palisade guest add {}` to use libvirt's definition instead",
             differences.join(", "),
             path.display(),
             self.name()

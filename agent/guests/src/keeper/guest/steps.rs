@@ -119,7 +119,7 @@ impl GuestThread {
                 return Err(reason.clone());
             }
             (KeeperStep::RefuseMigrationAfterGrowth, _) => {
-                return Err("a disk of the guest has just grown, and the other hosts have not checked its size yet. Try again in a few seconds".to_owned());
+                return Err("a disk of the VM has just grown, and the other hosts have not checked its size yet. Try again in a few seconds".to_owned());
             }
             // A step that works on the saved state has nothing to do for a guest without one.
             (_, None) => StepOutcome::Done,
