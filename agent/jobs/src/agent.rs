@@ -47,7 +47,7 @@ pub(crate) fn send<T>(request: &AgentRequest<T>) -> Result<T, String> {
 
 pub(crate) fn describe_error(error: &AgentError) -> String {
     if error.is_unknown_route() {
-        "the agent is of an earlier version. Upgrade Palisade on every host".to_owned()
+        "the agent is running an earlier version. Upgrade Palisade on every host".to_owned()
     } else {
         error.to_string()
     }

@@ -89,7 +89,7 @@ impl SpaceBudget {
             return Err(JobFailure::new(
                 JobFailureCause::Full,
                 format!(
-                    "no room: the restored copy needs at least {needed}, and may take {limit}. Raise `space` of `prove` in cluster.toml"
+                    "no room: the restored copy needs at least {needed}, but the limit is {limit}. Raise `space` under `prove` in cluster.toml"
                 ),
             ));
         }
@@ -119,7 +119,7 @@ pub(crate) fn check_free_space(folders: &[&Path], bytes: u64) -> Result<(), JobF
 
 fn no_room_failure(needed_bytes: u64, folder: &str, free: u64) -> JobFailure {
     let message = format!(
-        "no room: the restored copy needs at least {}, and {folder} can spare only {}. Free some space, or choose a folder on another disk",
+        "no room: the restored copy needs at least {}, but {folder} has only {} available. Free some space, or choose a directory on another disk",
         format_size(needed_bytes),
         format_size(free)
     );

@@ -70,7 +70,7 @@ impl NoteContent for Drill {
         if has_failed && !self.is_dismissed {
             head.alarm = Some(AlarmCode::DrillFailed);
             head.summary +=
-                ". Correct the cause and repeat the drill, or end this alarm with `palisade drill stop`";
+                ". Correct the cause and repeat the drill, or clear this alarm with `palisade drill stop`";
         }
         if self.stage != DrillStage::Ended {
             head.runs_on = Some(self.led_by.clone());
@@ -80,7 +80,7 @@ impl NoteContent for Drill {
 }
 
 fn read_drill(number: u32) -> Result<Drill, String> {
-    notes::read(&note_name(number))?.ok_or_else(|| format!("this host has no note of drill {number}"))
+    notes::read(&note_name(number))?.ok_or_else(|| format!("this host has no record of drill {number}"))
 }
 
 /// Changes a drill that has not ended. If the change adds an event or ends the drill, it is also recorded in
@@ -136,6 +136,6 @@ fn abort(drill: &mut Drill, reason: &str) {
     if drill.stage < DrillStage::Recovering {
         drill.stage = DrillStage::Recovering;
         drill.abort_reason = Some(crate::truncate_line(reason, MAX_EVENT_BYTES));
-        add_event(drill, new_event(&format!("the drill is aborted: {reason}")));
+        add_event(drill, new_event(&format!("the drill was aborted: {reason}")));
     }
 }

@@ -99,19 +99,19 @@ fn try_move(
     workload: &str,
     target: &str,
 ) -> Result<Option<Duration>, JobError> {
-    run.report_step(&format!("{workload} moves to {target}"));
+    run.report_step(&format!("moving {workload} to {target}"));
     let failing_part = status
         .alarm(AlarmCode::HostFailing)
         .and_then(|alarm| alarm.subject.host_part.clone())
         .unwrap_or_default();
-    let reason = format!("{} is about to fail, by its part {failing_part}", status.host);
+    let reason = format!("{} is about to fail, because of {failing_part}", status.host);
     let mut command = crate::palisade_command()?;
     command.args(["workload", "move", workload, "--to", target, "--reason", &reason]);
     let started_at = Instant::now();
     let Err(error) = run.run_within(ON_DEMAND_INTERVAL, &mut command, b"")?.0.check_success() else {
         return Ok(None);
     };
-    eprintln!("palisade-jobs: {workload} has not moved to {target}: {error}");
+    eprintln!("palisade-jobs: {workload} was not moved to {target}: {error}");
     Ok(Some(backoff_after_failure(workload, started_at.elapsed())))
 }
 

@@ -53,7 +53,7 @@ impl Job for FailbackJob {
             if candidates(&cluster, &status).is_empty()
                 && status.workloads.iter().all(|workload| !workload.is_down())
             {
-                return Ok("no workload waits for its failback".to_owned().into());
+                return Ok("no workload is waiting for failback".to_owned().into());
             }
 
             let due_workload = tracker.next_due(
@@ -68,13 +68,13 @@ impl Job for FailbackJob {
                 // successful move has that effect.
                 tracker.record_move(name, true);
             } else if let Some((HomeState::Healthy, name)) = home {
-                run.report_step(&format!("{name} fails back"));
+                run.report_step(&format!("failing back {name}"));
                 let mut command = crate::palisade_command()?;
                 command.args(["workload", "home", &name, "--yes", "--reason", "failback"]);
                 let result = run.run_within(ON_DEMAND_INTERVAL, &mut command, b"")?.0.check_success();
                 if let Err(error) = &result {
                     eprintln!(
-                        "palisade-jobs: the failback of {name} is not repeated until its home has rejoined the cluster: {error}"
+                        "palisade-jobs: the failback of {name} will not be retried until its home host has rejoined the cluster: {error}"
                     );
                 }
                 tracker.record_move(&name, result.is_ok());

@@ -192,7 +192,7 @@ pub(crate) fn assign_to_workload_host(name: &str, status: &Status) -> JobAssignm
         (LocalWorkloadState::Unknown | LocalWorkloadState::Unread | LocalWorkloadState::Other(_), None) => {
             JobAssignment::Unknown
         }
-        (_, Some(host)) => JobAssignment::NotAssigned(format!("workload {name} runs on host {host}")),
+        (_, Some(host)) => JobAssignment::NotAssigned(format!("workload {name} is running on host {host}")),
         // This includes a workload that is stopping: the job's open files would block its unmounts.
         (_, None) => JobAssignment::NotAssigned(format!("workload {name} is not running")),
     }

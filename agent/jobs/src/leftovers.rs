@@ -90,7 +90,7 @@ impl Leftover {
                     return remove(path).map(|()| None);
                 }
                 let message = format!(
-                    "a restore has left {} on the file system {}, which is not mounted as it was. Mount it again, or delete the folder on the host that has mounted it",
+                    "a restore left {} on the file system {}, which is not mounted as it was. Mount it again, or delete the directory on the host that has mounted it",
                     path.display(),
                     mount_point.display()
                 );

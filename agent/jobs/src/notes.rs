@@ -135,7 +135,7 @@ pub(crate) fn fetch_newer_notes(status: &Status) -> bool {
 /// coordinator takes over.
 pub(crate) fn assign_to_note_host(head: Option<&NoteHead>, status: &Status) -> JobAssignment {
     let Some(note_host) = head.and_then(|head| head.runs_on.as_ref()) else {
-        return JobAssignment::NotAssigned("it has ended, or waits for an operator".to_owned());
+        return JobAssignment::NotAssigned("it has ended, or is waiting for an operator".to_owned());
     };
     if is_host_outside_cluster(&status.host, status) {
         return JobAssignment::NotAssigned("this host is not a member".to_owned());
@@ -148,7 +148,7 @@ pub(crate) fn assign_to_note_host(head: Option<&NoteHead>, status: &Status) -> J
     if *note_host == status.host || (is_coordinator && is_host_outside_cluster(note_host, status)) {
         JobAssignment::Assigned
     } else {
-        JobAssignment::NotAssigned(format!("host {note_host} works on it"))
+        JobAssignment::NotAssigned(format!("host {note_host} is working on it"))
     }
 }
 
@@ -180,7 +180,7 @@ impl<T: Serialize + DeserializeOwned> NoteTransport<T> for AgentTransport<T> {
     async fn store(&self, host: &str, write: &NoteWrite<T>) -> Result<bool, String> {
         let name = &write.note.head.name;
         agent::send(&routes::store_note(write).for_host(host))
-            .inspect_err(|error| eprintln!("palisade-jobs: {host} has not taken the note {name}: {error}"))
+            .inspect_err(|error| eprintln!("palisade-jobs: {host} did not accept the note {name}: {error}"))
     }
 
     async fn pause(&self, time: Duration) {

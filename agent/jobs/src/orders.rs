@@ -37,7 +37,7 @@ pub(crate) fn serve(wake_scheduler: SyncSender<()>) -> io::Result<()> {
             // querying this one. The agent's connection limit bounds the number of threads.
             let spawned = std::thread::Builder::new().spawn(move || {
                 if let Err(error) = handle_connection(&stream, &wake_scheduler) {
-                    eprintln!("palisade-jobs: a request of the agent was not answered: {error}");
+                    eprintln!("palisade-jobs: a request from the agent was not answered: {error}");
                 }
             });
             drop(spawned);
@@ -104,13 +104,13 @@ fn start_backup_job(name: &str, backup: &str) -> Result<String, String> {
             return Err("the agent does not know yet what this host runs. Try again".to_owned());
         }
         JobAssignment::Assigned if JobFiles(name).is_running() => {
-            return Err(format!("{name} is running already. Wait for its end"));
+            return Err(format!("{name} is already running. Wait for it to finish"));
         }
         JobAssignment::Assigned => job.fetch_last_record(),
     }
     let started = JobFiles(name).request_run().and_then(|()| start(name, mpsc::channel().0));
     started.map_err(|error| format!("{name} cannot start: {error}"))?;
-    Ok(format!("{name} begins on {}", status.host))
+    Ok(format!("{name} is starting on {}", status.host))
 }
 
 /// Returns the fault that `order` asks for, if it is an order to start a drill.
@@ -121,7 +121,7 @@ fn drill_fault(order: &JobsOrder) -> Option<DrillFault> {
 
 #[expect(
     clippy::wildcard_enum_match_arm,
-    reason = "the agent passes on only the commands that are for this program"
+    reason = "the agent forwards only commands that are meant for this program"
 )]
 fn execute_order(
     order: &JobsOrder,

@@ -93,7 +93,7 @@ pub fn find_plan(cluster: &Cluster, name: &str) -> Result<Plan, String> {
         } else {
             format!(" Did you mean `{}`?", similar_names.join("` or `"))
         };
-        format!("there is no plan `{name}`.{suggestion} `palisade plan list` shows all plans")
+        format!("there is no plan `{name}`.{suggestion} Run `palisade plan list` to see all plans")
     })
 }
 
@@ -106,7 +106,7 @@ pub fn check_accepts_restore_point(plan: &Plan) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "plan {} does not ask for a time. Only the shipped plans `restore-BACKUP` do. A step `restore` of your own plan restores the newest data",
+        "plan {} does not ask for a time. Only the built-in `restore-BACKUP` plans do. A `restore` step in your own plan restores the newest data",
         plan.name
     ))
 }
@@ -143,7 +143,10 @@ pub(crate) fn begin_run(
     // Every member must be able to run the plan, because any of them may have to take it over.
     let missing = preflight::missing_on_members(&agent::status()?, name);
     if !missing.is_empty() {
-        return Err(format!("plan {name} could not go on after the loss of a host. {}", missing.join(". ")));
+        return Err(format!(
+            "plan {name} could not continue after the loss of a host. {}",
+            missing.join(". ")
+        ));
     }
 
     let order =
@@ -151,7 +154,7 @@ pub(crate) fn begin_run(
     let run =
         notes::update(&note_name(name), RequiredHosts::Quorum, |last, status| order.new_run(last, status))?;
     Ok(format!(
-        "run {} of plan {name} has begun. `palisade plan show {name}` shows how far it is",
+        "run {} of plan {name} has begun. Run `palisade plan show {name}` to see its progress",
         run.number
     ))
 }

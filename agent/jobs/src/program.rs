@@ -196,7 +196,7 @@ fn to_job_failure(error: &ProgramError, limit: ProgramTimeLimit) -> JobFailure {
             JobFailure::new(cause, format!("{name}: no answer within {} s", timeout.as_secs()))
         }
         (ProgramErrorKind::TimedOut(timeout), ProgramTimeLimit::SameAsRun | ProgramTimeLimit::ForWork(_)) => {
-            format!("{name} was ended after {}", format_duration(duration_ms(*timeout))).into()
+            format!("{name} was terminated after {}", format_duration(duration_ms(*timeout))).into()
         }
         (
             ProgramErrorKind::TooMuchOutput
@@ -246,7 +246,7 @@ mod tests {
             (
                 ProgramTimeLimit::ForWork(Duration::ZERO),
                 JobFailureCause::Other,
-                "/bin/sh was ended after 0 ms",
+                "/bin/sh was terminated after 0 ms",
             ),
         ] {
             let Err(JobError::Failed(failure)) = run_shell("exec sleep 1000", limit) else {

@@ -78,9 +78,9 @@ fn prepare_for_push() -> Result<(), String> {
 }
 
 fn store_input_chunk(id: u64, offset: u64, chunk: &str) -> Result<PushAnswer, String> {
-    let chunk = BASE64_STANDARD.decode(chunk).map_err(|_| "a piece of the files is damaged".to_owned())?;
+    let chunk = BASE64_STANDARD.decode(chunk).map_err(|_| "a chunk of the files is damaged".to_owned())?;
     if offset.saturating_add(chunk.len() as u64) > MAX_INPUT_BYTES {
-        return Err(format!("the files have more than {} MiB. Push them by ssh", MAX_INPUT_BYTES >> 20));
+        return Err(format!("the files are larger than {} MiB. Push them over SSH", MAX_INPUT_BYTES >> 20));
     }
     let path = step_file(id, "input");
     let opened = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
@@ -98,7 +98,7 @@ fn is_allowed_step(arguments: &[String]) -> bool {
 
 fn start_step(id: u64, arguments: &[String]) -> Result<PushAnswer, String> {
     if !is_allowed_step(arguments) {
-        return Err("the agents pass on only the steps of `palisade push`".to_owned());
+        return Err("the agents forward only the steps of `palisade push`".to_owned());
     }
     let path = step_file(id, "words");
     let written =
@@ -152,7 +152,7 @@ fn write_result(id: u64, result: &PushAnswer) -> io::Result<()> {
 
 /// `palisade-jobs push ID`: runs the stored step, and writes its result.
 pub(crate) fn run(id: &str) -> Result<(), String> {
-    let id: u64 = id.parse().map_err(|_| format!("`{id}` is not the number of a step"))?;
+    let id: u64 = id.parse().map_err(|_| format!("`{id}` is not a valid step number"))?;
     let path = step_file(id, "words");
     let arguments: Vec<String> = fs::read(&path)
         .and_then(|arguments| Ok(serde_json::from_slice(&arguments)?))

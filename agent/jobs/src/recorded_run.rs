@@ -20,7 +20,7 @@ pub(crate) fn run(name: &str) -> Result<(), String> {
     let jobs = jobs(&cluster, &status);
     let Some(job) = jobs.iter().find(|job| job.name() == name) else {
         let job_names: Vec<&str> = jobs.iter().map(|job| job.name()).collect();
-        return Err(format!("there is no job `{name}`. The jobs of this cluster: {}", job_names.join(", ")));
+        return Err(format!("there is no job `{name}`. Available jobs: {}", job_names.join(", ")));
     };
     match job.assignment(&status) {
         JobAssignment::Assigned => {}
@@ -89,7 +89,7 @@ pub(crate) fn run(name: &str) -> Result<(), String> {
         // Another host runs the job now, so this run leaves no trace in the record.
         Err(JobError::NoLongerAssigned(reason)) => {
             run.files.write_record(&previous_record).map_err(|error| error.to_string())?;
-            return Err(format!("{name} was ended, because this host no longer runs it: {reason}"));
+            return Err(format!("{name} was stopped, because this host no longer runs it: {reason}"));
         }
     };
     job.share_record(&mut record);

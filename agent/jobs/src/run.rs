@@ -404,7 +404,7 @@ impl<'a> JobRun<'a> {
         if self.started_at.elapsed() >= job.time_limit() {
             let limit = format_duration(duration_ms(job.time_limit()));
             return Err(format!(
-                "the run was ended after {limit}. To allow more time, raise `timeout` in cluster.toml"
+                "the run was terminated after {limit}. To allow more time, raise `timeout` in cluster.toml"
             )
             .into());
         }
@@ -470,7 +470,7 @@ mod tests {
         let timed_out = JobRun::unlocked("late-job")
             .for_job(&ZeroTimeLimitJob, JobHistory::default())
             .in_parallel(|| Ok(()), sleep_forever);
-        assert!(timed_out.unwrap_err().to_string().starts_with("the run was ended after 0 ms"));
+        assert!(timed_out.unwrap_err().to_string().starts_with("the run was terminated after 0 ms"));
     }
 
     #[test]
@@ -478,7 +478,7 @@ mod tests {
         let result = ZeroTimeLimitJob
             .run(&JobRun::unlocked("late-job").for_job(&ZeroTimeLimitJob, JobHistory::default()));
         assert!(
-            matches!(result, Err(JobError::Failed(failure)) if failure.message.starts_with("the run was ended after 0 ms"))
+            matches!(result, Err(JobError::Failed(failure)) if failure.message.starts_with("the run was terminated after 0 ms"))
         );
     }
 }

@@ -107,7 +107,7 @@ pub(crate) fn run_if_sandbox_process() -> Option<ExitCode> {
         Ok(exit_code) => exit_code,
         Err(error) => {
             eprintln!(
-                "the program was not started, because its sandbox cannot be made: {error}. A sandbox needs root, and Linux 5.12 or newer"
+                "the program was not started, because its sandbox cannot be created: {error}. A sandbox needs root, and Linux 5.12 or newer"
             );
             NOT_STARTED_EXIT_CODE
         }

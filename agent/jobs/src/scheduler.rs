@@ -33,7 +33,7 @@ const NOTE_SYNC_INTERVAL: Duration = Duration::from_secs(300);
 pub(crate) fn run() -> Result<(), String> {
     let lock = become_scheduler().map_err(|error| error.to_string())?;
     let Some(_held_lock) = lock else {
-        return Err("another process already starts the jobs of this host".to_owned());
+        return Err("another process is already scheduling the jobs on this host".to_owned());
     };
     let (wake, wake_receiver) = mpsc::sync_channel(1);
     let mut starter = JobStarter::new(wake.clone());

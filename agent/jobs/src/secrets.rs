@@ -52,7 +52,7 @@ impl SecretFiles {
     fn checked_path(self, secret: &SecretRef) -> Result<PathBuf, String> {
         let path = self.path(secret).ok_or_else(|| {
             format!(
-                "{secret} is missing on this host. Add it with LoadCredential= by `systemctl edit palisade`, then run `systemctl restart palisade`. While the agent is stopped, only {CREDENTIALS_FOLDER} is read"
+                "{secret} is missing on this host. Add it with LoadCredential= using `systemctl edit palisade`, then run `systemctl restart palisade`. While the agent is stopped, only {CREDENTIALS_FOLDER} is read"
             )
         })?;
         let name = path.display();
@@ -63,7 +63,7 @@ impl SecretFiles {
         })?;
         if !metadata.is_file() || metadata.len() > MAX_SECRET_BYTES {
             return Err(format!(
-                "secret {name}: not a plain file of at most {MAX_SECRET_BYTES} bytes. Check that this is the right file"
+                "secret {name}: not a regular file of at most {MAX_SECRET_BYTES} bytes. Check that this is the right file"
             ));
         }
         if metadata.mode() & 0o077 != 0 {
@@ -80,7 +80,7 @@ impl SecretFiles {
         let text = String::from_utf8(fs::read(&path).map_err(with_path(&path))?)
             .ok()
             .filter(|text| !text.contains('\0'));
-        let text = text.ok_or_else(|| format!("{secret} is not a text in UTF-8. Save it as UTF-8"))?;
+        let text = text.ok_or_else(|| format!("{secret} is not UTF-8 text. Save it as UTF-8"))?;
         Ok(text.trim_start_matches('\u{feff}').to_owned())
     }
 

@@ -132,7 +132,7 @@ impl<'a> BackupAdoption<'a> {
         match snapshots.iter().find(|snapshot| !own_times.contains(&snapshot.time)) {
             None => Ok(()),
             Some(snapshot) => Err(format!(
-                "backup {} still does not name this cluster. Check that this host may write to {location}",
+                "backup {} is still not marked as belonging to this cluster. Check that this host can write to {location}",
                 snapshot.short_id()
             )
             .into()),

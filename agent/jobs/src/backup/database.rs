@@ -152,13 +152,13 @@ impl LiveDatabase {
         // SAFE-1: a primary is a running workload, and only the agent may stop a workload.
         if !data.join("standby.signal").exists() {
             return Err(format!(
-                "PostgreSQL {} accepts writes on this host. Stop its workload first",
+                "PostgreSQL {} is accepting writes on this host. Stop its workload first",
                 self.display_name()
             ));
         }
         if !pg_ctl_succeeds(&["stop", "--mode", "fast"])? {
             return Err(format!(
-                "the standby of PostgreSQL {} does not stop. See its log in /var/log/postgresql",
+                "the standby of PostgreSQL {} did not stop. See its log in /var/log/postgresql",
                 self.display_name()
             ));
         }
@@ -171,7 +171,7 @@ impl LiveDatabase {
         // A failover during the restore may have taken the timeline number that the restored data uses.
         if let Some(newest) = conflicting_timeline(staged, &live)? {
             return Err(format!(
-                "PostgreSQL has begun timeline {newest} during the restore, and the archive does not have it yet. Run the command again"
+                "PostgreSQL started timeline {newest} during the restore, and the archive does not have it yet. Run the command again"
             ));
         }
 

@@ -120,7 +120,7 @@ fn report_deleted(
         *summary += &format!(". Retention has deleted {}", first.join(", "));
     }
     if names.len() > NAMES_PER_MESSAGE {
-        *summary += &format!(", and {} more, which the audit log names", names.len() - NAMES_PER_MESSAGE);
+        *summary += &format!(", and {} more listed in the audit log", names.len() - NAMES_PER_MESSAGE);
     }
 
     let name = &backup.settings.name;
@@ -161,11 +161,11 @@ fn verify_deletion(
     match before.iter().find(is_unexpected) {
         None => Ok(()),
         Some(snapshot) if remaining_ids.contains(&snapshot.id) => Err(format!(
-            "old backups were not deleted: the repository still lists {}. Check that this host may delete there",
+            "old backups were not deleted: the repository still lists {}. Check that this host has permission to delete there",
             snapshot.short_id()
         )),
         Some(snapshot) => Err(format!(
-            "backup {} was to be kept, but is gone after old backups were deleted. Check the program that deletes them",
+            "backup {} should have been kept, but disappeared after old backups were deleted. Check the program that deletes them",
             snapshot.short_id()
         )),
     }
@@ -183,7 +183,7 @@ pub(super) fn shrink_warning(backup: &LocalBackup, ledger: &BackupLedger) -> Opt
     let hint = if sizes.is_last_shrunk() {
         "Check that no data is missing, and that its file systems are mounted. If the size is right, run"
     } else {
-        "The newest backup has its usual size again. To go on deleting, run"
+        "The newest backup has its usual size again. To resume deleting, run"
     };
     let text = format!(
         "{}, so no old backups are deleted. {hint} `palisade backup accept {name}`",
@@ -200,7 +200,7 @@ pub(super) fn describe_unclaimed(backup: &LocalBackup, snapshots: &[BackupSnapsh
         return String::new();
     }
     format!(
-        ". Earlier backups that do not expire until `palisade backup adopt {}` has run: {count}",
+        ". Earlier backups that will not expire until you run `palisade backup adopt {}`: {count}",
         backup.settings.name
     )
 }

@@ -57,7 +57,7 @@ fn virsh(arguments: &[&str]) -> Command {
 
 fn find_domain(name: &str) -> Result<DomainRef, String> {
     DomainRef::find(&libvirt_name(name), |arguments| run_virsh(&mut virsh(arguments)))?
-        .ok_or_else(|| format!("libvirt has no guest named {name}"))
+        .ok_or_else(|| format!("libvirt has no VM named {name}"))
 }
 
 /// Builds a `virsh` command for the guest with the given name.
@@ -98,9 +98,9 @@ pub(crate) fn destroy(name: &str) -> Result<(), String> {
 pub(super) fn backup_socket_path(name: &str) -> Result<PathBuf, String> {
     let path = status_file(name);
     let status = fs::read_to_string(&path)
-        .map_err(|error| format!("{name} does not run ({}: {error})", path.display()))?;
-    let folder =
-        backup_xml::socket_folder(&status).ok_or_else(|| format!("{} names no `libDir`", path.display()))?;
+        .map_err(|error| format!("{name} is not running ({}: {error})", path.display()))?;
+    let folder = backup_xml::socket_folder(&status)
+        .ok_or_else(|| format!("{} does not contain `libDir`", path.display()))?;
     Ok(folder.join(format!("{SOCKET_PREFIX}{}", std::process::id())))
 }
 
@@ -185,7 +185,7 @@ pub(super) fn check_no_backup_job(name: &str) -> Result<(), String> {
     check_backup_cannot_crash_guest(name).map_err(|error| error.to_string())?;
     if backup_job_xml(name)?.is_some() {
         return Err(format!(
-            "another program is making a backup of {name}, and libvirt allows only one. If no such program runs, run `virsh domjobabort {name}`"
+            "another program is making a backup of {name}, and libvirt allows only one. If no such program is running, run `virsh domjobabort {name}`"
         ));
     }
     Ok(())
@@ -203,7 +203,7 @@ fn check_backup_cannot_crash_guest(name: &str) -> Result<(), JobError> {
         return Ok(());
     }
     Err(format!(
-        "nothing was saved, because a backup can crash a guest with I/O threads before QEMU 9. Restart {name} with a newer QEMU, or without `iothreads` in its definition"
+        "nothing was saved, because a backup can crash a VM with I/O threads before QEMU 9. Restart {name} with a newer QEMU, or without `iothreads` in its definition"
     ).into())
 }
 
@@ -245,7 +245,7 @@ fn end_backup(name: &str) -> Result<(), String> {
         query_guest(name, &["resume"])?;
         if is_paused()? {
             return Err(format!(
-                "{name} is paused, because a write has failed. Check its storage, and run `virsh resume {name}`"
+                "{name} is paused, because a write failed. Check its storage, and run `virsh resume {name}`"
             ));
         }
     }

@@ -34,7 +34,7 @@ impl AfterHook {
         let outcome =
             JobRun::for_queries().run_within(AFTER_HOOK_TIMEOUT, command.env("PALISADE_RESULT", result), b"");
         let error = outcome.and_then(|(exit, _)| Ok(exit.check_success()?)).err()?;
-        Some(format!("`after` of backup {} has failed: {error}", self.backup))
+        Some(format!("the `after` hook of backup {} failed: {error}", self.backup))
     }
 }
 
@@ -61,7 +61,7 @@ pub(super) fn run_with_hooks(
         let Some(argv) = &backup.settings.pre_command else { return Ok(()) };
         run.report_step("running `before`");
         run.run_checked(&mut command(argv, name))
-            .map_err(|error| error.with_prefix("nothing was saved, because `before` has failed"))
+            .map_err(|error| error.with_prefix("nothing was saved, because the `before` hook failed"))
     };
     let saved = run_before().and_then(|()| save());
 

@@ -162,8 +162,8 @@ impl BackupInventory {
         let count = self.vanished.len() + self.further_vanished;
         let subject = match count {
             0 => return None,
-            1 => "a backup that was to be kept is".to_owned(),
-            _ => format!("{count} backups that were to be kept are"),
+            1 => "a backup that should have been kept is".to_owned(),
+            _ => format!("{count} backups that should have been kept are"),
         };
         let names: Vec<String> =
             self.vanished.iter().take(NAMES_PER_MESSAGE).map(KnownBackup::describe).collect();
@@ -240,7 +240,10 @@ mod tests {
         assert_eq!(inventory.record_missing(&missing, &missing).len(), 40);
         assert_eq!(inventory.record_missing(&missing, &missing), [], "another job has found the same");
         let text = inventory.describe_vanished("/r").unwrap();
-        assert!(text.starts_with("40 backups that were to be kept are gone from /r: 00000002 of"), "{text}");
+        assert!(
+            text.starts_with("40 backups that should have been kept are gone from /r: 00000002 of"),
+            "{text}"
+        );
         assert!(text.ends_with(", and 32 more"), "{text}");
         inventory.record_returned(&backups);
         assert_eq!(inventory.describe_vanished("/r"), None);

@@ -85,7 +85,7 @@ impl Job for BackupJob {
         });
         match updated {
             Ok(_) => record.finished_run_count = run_count,
-            Err(error) => eprintln!("palisade-jobs: the other hosts do not learn of this run: {error}"),
+            Err(error) => eprintln!("palisade-jobs: cannot report this run to the other hosts: {error}"),
         }
     }
 

@@ -274,7 +274,7 @@ impl BackupLedger {
         );
         result.map_err(|error| {
             format!(
-                "the agent has not taken the record of backup {}: {}",
+                "the agent did not accept the record of backup {}: {}",
                 backup.settings.name,
                 String::from(error)
             )

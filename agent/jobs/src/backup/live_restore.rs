@@ -86,7 +86,7 @@ impl LocalBackup {
     /// Fails with the reason if the workload may still read from a backup on this host.
     pub(super) fn check_no_live_restore(&self) -> Result<(), String> {
         match self.unfinished_live_restores()?.first() {
-            Some(record) => Err(format!("the live restore of {} has not ended", record.workload)),
+            Some(record) => Err(format!("the live restore of {} has not finished", record.workload)),
             None => Ok(()),
         }
     }
@@ -123,7 +123,7 @@ impl Job for LiveRestoreJob {
         };
         let Some(backup) = &self.backup else { return Err(record.missing_settings_message().into()) };
         let Some(finished) = serve_and_copy(backup, record, run)? else {
-            return Ok("the restore was taken back, or another one has replaced it".to_owned().into());
+            return Ok("the restore was rolled back, or another one has replaced it".to_owned().into());
         };
         finished.remove()?;
         let output = finished.describe_result();

@@ -45,7 +45,7 @@ impl Job for BackupReadinessJob {
 
     fn assignment(&self, _: &Status) -> JobAssignment {
         if self.backups.is_empty() {
-            JobAssignment::NotAssigned("no workload of this host has a backup".to_owned())
+            JobAssignment::NotAssigned("no workload on this host has a backup".to_owned())
         } else {
             JobAssignment::Assigned
         }

@@ -131,7 +131,7 @@ pub(super) fn unavailable_reason(
     }
     let name = &backup.settings.name;
     Some(format!(
-        "the repository {location}, which has the earlier backups, is not there on this host. If it is on a share or a disk, mount it. If it is lost for good, run `palisade backup run {name} --init --anew`"
+        "the repository {location}, which has the earlier backups, is missing on this host. If it is on a share or a disk, mount it. If it is lost for good, run `palisade backup run {name} --init --anew`"
     ))
 }
 
@@ -196,7 +196,7 @@ pub(super) fn read_recording_damage<T>(
 ) -> Result<T, JobError> {
     match read() {
         Err(JobError::Failed(failure)) if failure.cause == JobFailureCause::Corrupt => {
-            eprintln!("warning: {} has returned bad data, which is read again", tool.repository().location);
+            eprintln!("warning: {} returned bad data, so it is being read again", tool.repository().location);
         }
         result @ (Ok(_) | Err(JobError::Failed(_) | JobError::NoLongerAssigned(_))) => return result,
     }
@@ -214,7 +214,7 @@ pub(super) fn read_recording_damage<T>(
     let record_result = BackupLedger::record_verdict(backup, tool, verdict);
 
     if was_locked_by_other {
-        let hint = "Another program had locked the repository meanwhile, and may have deleted that data. Try again first";
+        let hint = "Another program locked the repository in the meantime, and may have deleted that data. Try again first";
         failure = failure.combine(JobFailure::new(JobFailureCause::Locked, hint.to_owned()));
     }
     if let Err(error) = record_result {
@@ -245,7 +245,7 @@ impl LocalBackup {
                 Ok(periods) => sentences.extend(periods.iter().map(|period| {
                     let [from, until] = [period.start(), period.end()]
                         .map(|second| crate::time::format_utc_ms(second.saturating_mul(1000)));
-                    format!("Every second from {from} to {until} can be restored from {location}")
+                    format!("Any point in time from {from} to {until} can be restored from {location}")
                 })),
                 Err(error) => sentences.push(format!("The WAL in {location} cannot be listed: {error}")),
             }

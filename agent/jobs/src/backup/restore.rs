@@ -171,7 +171,7 @@ impl<'a> PlannedRestore<'a> {
         }
         remarks.extend(left_out.iter().map(|path| {
             format!(
-                "Warning: cluster.toml does not name {}. To restore all of it, use --as DIR",
+                "Warning: cluster.toml does not list {}. To restore all of it, use --as DIR",
                 path.display()
             )
         }));
@@ -283,7 +283,7 @@ impl<'a> PlannedRestore<'a> {
             Err(error) => Err(match undo(swap, live_record, run) {
                 Ok(()) => PlacementError::PreviousDataIntact(error),
                 Err(undo_error) => PlacementError::RollbackFailed(format!(
-                    "{error}. The previous data is not back in its place: {undo_error}"
+                    "{error}. The previous data could not be moved back: {undo_error}"
                 )),
             }),
         }

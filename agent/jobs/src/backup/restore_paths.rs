@@ -165,7 +165,7 @@ impl RestoredPath {
         }
         if current_inner_mounts != self.inner_mounts || resolve_parent(&self.target) != self.target {
             return Err(format!(
-                "the mounts or links at {target} have changed during the restore. Run the command again"
+                "the mounts or links at {target} changed during the restore. Run the command again"
             ));
         }
 
@@ -178,7 +178,7 @@ impl RestoredPath {
         }
         if self.set_aside_path.is_none() && has_content(&self.target, layout.is_mount_point(&self.target)) {
             return Err(format!(
-                "{target} has got content during the restore, and was not changed. Run the command again"
+                "{target} received data during the restore, and was not changed. Run the command again"
             ));
         }
         Ok(())
@@ -250,7 +250,7 @@ fn target_of(
         && guest.is_some_and(|guest| guest.only_path.is_none() && guest.state_folder().is_none())
     {
         return Err(format!(
-            "{} is a device, and this backup lacks the guest's definition. Restore with --as DIR",
+            "{} is a device, and this backup does not include the VM's definition. Restore with --as DIR",
             live_path.display()
         ));
     }
@@ -282,7 +282,7 @@ fn add_inner_mounts(
         paths.extend(inner_paths);
         if paths.len() > RESTORED_PATHS_MAX {
             return Err(format!(
-                "the paths lie on more than {RESTORED_PATHS_MAX} file systems. {MANUAL_COPY_HINT}"
+                "the paths are on more than {RESTORED_PATHS_MAX} file systems. {MANUAL_COPY_HINT}"
             ));
         }
         index += 1;
@@ -329,7 +329,7 @@ fn check_guest_storage(
         Ok(()) => Ok(path),
         Err(error) if is_chosen => Err(format!("{error}, or create {}", folder.display())),
         Err(error) if is_configured_state_path => {
-            Err(format!("{error}, or change or remove the guest's setting `state`"))
+            Err(format!("{error}, or change or remove the VM's `state` setting"))
         }
         Err(error) => Err(with_hint(error)),
     }
@@ -374,7 +374,7 @@ fn requested_paths(
     let is_normalized = |path: &Path| path.is_absolute() && !path.iter().any(|name| name == "..");
     if let Some(invalid) = snapshot.paths.iter().find(|path| !is_normalized(path)) {
         return Err(format!(
-            "the backup names {}, which is not an absolute path without `..`",
+            "the backup refers to {}, which is not an absolute path without `..`",
             invalid.display()
         ));
     }
@@ -384,13 +384,13 @@ fn requested_paths(
         return Ok(vec![only.components().collect()]);
     }
     let mut message = format!(
-        "{} is not a part of the backup, which has {}",
+        "{} is not part of the backup, which contains {}",
         only.display(),
         format_paths(&snapshot.paths)
     );
     if let BackupTool::ResticGuest { .. } = backup.settings.tool {
         message += &format!(
-            ". A disk can also be named by its target, such as vda. For a file inside the guest, run `palisade backup files {} /PATH --as DIR`",
+            ". A disk can also be named by its target, such as vda. For a file inside the VM, run `palisade backup files {} /PATH --as DIR`",
             backup.settings.name
         );
     }
@@ -415,7 +415,7 @@ fn split_by_configuration(
     );
     if configured.is_empty() {
         return Err(format!(
-            "cluster.toml does not name {} for backup {}. To restore it to another place, add --as DIR",
+            "cluster.toml does not list {} for backup {}. To restore it to another place, add --as DIR",
             format_paths(&others),
             backup.settings.name
         ));
@@ -444,7 +444,7 @@ fn device_image_path(
     }
     if request.only_path.is_some() {
         return Err(format!(
-            "{} is a device, and is restored only with the whole guest. Leave out --only, or add --as DIR",
+            "{} is a device, and is restored only with the whole VM. Omit --only, or add --as DIR",
             path.display()
         ));
     }
@@ -477,7 +477,7 @@ fn live_target(backup: &LocalBackup, saved: &Path) -> Result<PathBuf, String> {
         return Ok(target);
     }
     Err(format!(
-        "a symbolic link leads {} to {}, which is outside of {}. {MANUAL_COPY_HINT}",
+        "a symbolic link redirects {} to {}, which is outside {}. {MANUAL_COPY_HINT}",
         saved.display(),
         target.display(),
         configured.display()
@@ -494,7 +494,7 @@ fn check_outside_live_data(
     let overlaps = |live: &Path| layout.is_within(target, live) || live.starts_with(target);
     match live_paths.iter().find(|live| overlaps(&resolve_path(live))) {
         Some(live) => Err(format!(
-            "--as would write to {}, which belongs to the live data {}. Choose a directory outside of it",
+            "--as would write to {}, which belongs to the live data {}. Choose a directory outside it",
             target.display(),
             live.display()
         )),
@@ -515,7 +515,7 @@ fn check_target_usable(backup: &LocalBackup, target: &Path, layout: &MountLayout
         .find(|location| resolve_path(location).starts_with(target))
     {
         return Err(format!(
-            "the repository {} lies inside {}. {MANUAL_COPY_HINT}",
+            "the repository {} is inside {}. {MANUAL_COPY_HINT}",
             repository.display(),
             target.display()
         ));
@@ -553,7 +553,7 @@ fn check_distinct(paths: &[RestoredPath], layout: &MountLayout) -> Result<(), St
         };
         if let Some(other) = paths.iter().filter(|other| !std::ptr::eq(*other, path)).find(overlaps) {
             return Err(format!(
-                "{} shows the same files as {} or a part of it. {MANUAL_COPY_HINT}",
+                "{} shows the same files as {} or part of it. {MANUAL_COPY_HINT}",
                 other.backup_path.display(),
                 path.backup_path.display()
             ));

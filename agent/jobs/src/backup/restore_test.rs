@@ -51,7 +51,7 @@ pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, J
         });
         drop(lock);
         run.clean_up()?;
-        let test = test.map_err(|error| error.with_prefix("the backup has not passed its restore test"))?;
+        let test = test.map_err(|error| error.with_prefix("the backup failed its restore test"))?;
         let summary = format!(
             "restored snapshot {} in {}. Its data was {} old",
             test.snapshot,
@@ -145,10 +145,10 @@ fn test_snapshot(
         restored_to_time = restored_to_time.min(fetched.restored_to_time);
     }
     if !snapshot.paths.iter().any(|path| sources::has_file(&path_below(&scratch, path))) {
-        return Err("it has no file. Check that its file systems are mounted".to_owned().into());
+        return Err("it contains no files. Check that its file systems are mounted".to_owned().into());
     }
 
-    run.report_step("asking the restored copy");
+    run.report_step("checking the restored copy");
     if backup.workload.is_none() {
         check_restored_config(&scratch)?;
     }
@@ -254,7 +254,7 @@ impl RestoreCheckProgram<'_> {
             return Ok(());
         }
         let message = if exit.stderr_lines.is_empty() { last_line } else { exit.stderr_lines.join(" ") };
-        Err(format!("the `check` of the restored copy has failed ({}): {message}", exit.status).into())
+        Err(format!("the `check` of the restored copy failed ({}): {message}", exit.status).into())
     }
 }
 

@@ -144,7 +144,7 @@ impl LocalBackup {
         if let Some(id) = id
             && !candidates.is_empty()
         {
-            return Err(format!("the ids of several backups begin with `{id}`. Write more of the id").into());
+            return Err(format!("several backup IDs begin with `{id}`. Give a longer prefix").into());
         }
         if tool.repository().append_only {
             return Err(restic::server_pin_hint(&snapshot, note.is_some()).into());

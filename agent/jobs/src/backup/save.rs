@@ -73,7 +73,7 @@ struct BackupRun<'a> {
 }
 
 pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
-    run.report_step("asking the repository");
+    run.report_step("querying the repository");
     let is_manual = run.is_requested_by_operator && !backup.take_next_is_routine();
     let backup = &LocalBackup { is_manual, ..backup.clone() };
     let tools = tool::tools_for(backup);
@@ -202,7 +202,7 @@ impl BackupRun<'_> {
         })?;
 
         // The backup counts as saved only once the repository lists it.
-        run.report_step("asking the repository");
+        run.report_step("querying the repository");
         let snapshots = tool.snapshots(run)?;
         let snapshot =
             snapshots.iter().rfind(|listed| listed.id == saved.id || listed.short_id() == saved.id);
@@ -364,7 +364,7 @@ impl BackupRun<'_> {
             }) {
                 let name = &backup.settings.name;
                 *text += &format!(
-                    ". To let retention delete a backup that an operator has made or pinned, run `palisade backup unpin {name} ID`"
+                    ". To let retention delete a manual or pinned backup, run `palisade backup unpin {name} ID`"
                 );
             }
         }
@@ -497,7 +497,7 @@ fn describe_saved(backup: &LocalBackup, saved: &SavedBackup, snapshot: &BackupSn
         summary += &format!(", after reading {}", format_size(bytes));
     }
     if backup.is_manual && backup.settings.retention.is_some() {
-        summary += &format!(". It stays for at least {MANUAL_HOLD_DAYS} days");
+        summary += &format!(". It is kept for at least {MANUAL_HOLD_DAYS} days");
     }
     summary
 }

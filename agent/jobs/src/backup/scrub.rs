@@ -49,7 +49,7 @@ pub(super) fn assign_to_replica_hosts(name: &str, status: &Status) -> JobAssignm
     match replication.replica_on(&status.host) {
         Some(replica) if replica.is_in_sync && replica.state.is_usable() => JobAssignment::Assigned,
         Some(_) | None => {
-            JobAssignment::NotAssigned(format!("this host has no complete replica of the data of {name}"))
+            JobAssignment::NotAssigned(format!("this host has no in-sync replica of the data of {name}"))
         }
     }
 }
@@ -78,7 +78,7 @@ fn scrub_postgres(
     let findings = findings.join(" ");
     if is_standby && exit.stderr_lines.iter().any(|line| messages::is_nothing_to_check(line)) {
         return Err(JobError::NoLongerAssigned(
-            "the primary has not installed the extension amcheck yet".to_owned(),
+            "the primary has not installed the amcheck extension yet".to_owned(),
         ));
     }
     if exit.status.code() != Some(AMCHECK_CORRUPTION_STATUS) || was_interrupted {
@@ -97,7 +97,7 @@ fn scrub_postgres(
     write_as_postgres(&database.config_path(CORRUPT_DATA_MARKER), &findings).map_err(corruption_error)?;
     order_rebuild(workload, host, &message).map_err(corruption_error)?;
     // The job keeps failing until the rebuilt replica has passed a scrub.
-    Err(corruption_error(format!("{message}. It is kept aside, and rebuilt from {primary}")))
+    Err(corruption_error(format!("{message}. It is set aside and rebuilt from {primary}")))
 }
 
 /// Returns the host of the primary. Fails unless the primary has passed its last scrub.
@@ -106,7 +106,7 @@ fn find_scrubbed_primary(workload_name: &str, job_name: &str) -> Result<String, 
     let workload = status.workloads.into_iter().find(|workload| workload.name == workload_name);
     let primary = workload
         .and_then(|workload| workload.busy_hosts.into_iter().next())
-        .ok_or("no host runs the workload")?;
+        .ok_or("the workload is not running on any host")?;
 
     let has_passed = crate::agent::status_at(&primary)?
         .jobs

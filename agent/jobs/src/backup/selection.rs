@@ -87,7 +87,7 @@ pub(super) fn select_for_restore(
         };
 
         if point_in_time.is_none() && has_more_wal(other.as_ref(), tool, run) {
-            let problem = format!("{location} lacks the newest writes, which {other_location} has");
+            let problem = format!("{location} is missing the newest writes, which {other_location} has");
             if needs_newest_writes {
                 return Err(format!("{problem}. To restore without them, add --repository {location}").into());
             }
@@ -191,15 +191,15 @@ fn choose(
         )
     };
     let snapshot = candidates.iter().max_by_key(rank).cloned().ok_or_else(|| match oldest {
-        Some(oldest) => format!("the oldest backup is from {oldest}. Write this or a later time"),
-        None => "the repository has no backup that has passed a restore test. Leave out --proven".to_owned(),
+        Some(oldest) => format!("the oldest backup is from {oldest}. Specify this time or a later one"),
+        None => "the repository has no backup that has passed a restore test. Omit --proven".to_owned(),
     })?;
 
     let mut remarks: Vec<String> =
         describe_flaws(&snapshot, now).iter().map(|flaw| format!("Warning: this backup {flaw}")).collect();
     if let Some(newer) = candidates.iter().rfind(|candidate| candidate.time > snapshot.time) {
         remarks.push(format!(
-            "The newer backup of {} is passed over, because it {}. To restore that one, add --snapshot {}",
+            "The newer backup of {} was skipped, because it {}. To restore that one, add --snapshot {}",
             time::format_utc(newer.time),
             describe_flaws(newer, now).first().copied().unwrap_or_default(),
             newer.short_id()
@@ -217,11 +217,11 @@ fn find_candidates(
     if let Some(id) = filter.snapshot_id {
         snapshots.retain(|snapshot| snapshot.matches_id(id));
         return match snapshots.len() {
-            0 => {
-                Err(format!("the repository has no backup `{id}`. `palisade backup list NAME` shows the ids"))
-            }
+            0 => Err(format!(
+                "the repository has no backup `{id}`. Run `palisade backup list NAME` to see the IDs"
+            )),
             1 => Ok(snapshots),
-            _ => Err(format!("the ids of several backups begin with `{id}`. Write more of the id")),
+            _ => Err(format!("several backup IDs begin with `{id}`. Give a longer prefix")),
         };
     }
 
@@ -238,7 +238,7 @@ fn find_candidates(
     }
     match foreign_origin {
         Some(origin) => Err(format!(
-            "the repository has no such backup, but one of cluster {0}. To restore that one, add --cluster {0}",
+            "the repository has no such backup, but it has one from cluster {0}. To restore that one, add --cluster {0}",
             origin.cluster
         )),
         None => Err("the repository has no such backup yet".to_owned()),
@@ -252,16 +252,16 @@ fn describe_flaws(snapshot: &BackupSnapshot, now: SystemTime) -> Vec<&'static st
         flaws.push("is incomplete: files are missing or damaged");
     }
     if snapshot.shrunk {
-        flaws.push("has much less data than the ones before");
+        flaws.push("has much less data than the previous ones");
     }
     if snapshot.age_at(now).is_none() {
         flaws.push("is dated in the future");
     }
     match snapshot.owner {
         SnapshotOwner::Own => {}
-        SnapshotOwner::Unclaimed => {
-            flaws.push("may be another cluster's, as it is from before an upgrade or from an unknown machine")
-        }
+        SnapshotOwner::Unclaimed => flaws.push(
+            "may belong to another cluster, because it predates an upgrade or comes from an unknown machine",
+        ),
         SnapshotOwner::Manual => flaws.push("was not made by Palisade"),
         SnapshotOwner::OtherCluster => flaws.push("belongs to another cluster"),
     }
@@ -300,7 +300,7 @@ mod tests {
             ("gss", None, no_filter, "0: much less data"),
             ("gf", None, no_filter, "0: in the future"),
             ("gc", None, no_filter, "0: "),
-            ("gu", None, no_filter, "0: may be another cluster's"),
+            ("gu", None, no_filter, "0: may belong to another cluster"),
             ("us", None, no_filter, "0: much less data"),
             ("um", None, no_filter, "0: not made by Palisade"),
             ("mo", None, no_filter, "0: not made by Palisade"),

@@ -166,7 +166,7 @@ fn describe_loss(baseline: &SizeSample, new: &SizeSample, emptied_folders: &[Pat
         let now = format_size(new.bytes);
         let before = format_size(baseline.bytes);
         return Some(format!(
-            "the backup of {time} has {now}, so it is less than half as large as the one before ({before})"
+            "the backup of {time} has {now}, less than half the size of the previous one ({before})"
         ));
     }
     let is_wiped = |(disk, now): &(&PathBuf, &u64)| {

@@ -108,7 +108,7 @@ pub(super) fn store(backup: &LocalBackup, run: &JobRun<'_>) {
     for tool in tools {
         if let Err(error) = store_in_repository(backup, tool.as_ref(), run) {
             eprintln!(
-                "warning: {} does not say yet which backups are tested, pinned, shrunk or incomplete: {error}",
+                "warning: {} does not yet record which backups are tested, pinned, shrunk or incomplete: {error}",
                 tool.repository().location
             );
         }
@@ -143,5 +143,5 @@ fn store_in_repository(
             ledger.record_listing(backup, location, &snapshots);
         }
     })?;
-    if is_still_pending { Err("it has not taken the marks".to_owned().into()) } else { Ok(()) }
+    if is_still_pending { Err("it did not store the marks".to_owned().into()) } else { Ok(()) }
 }

@@ -43,7 +43,7 @@ pub(super) fn check_exist(paths: &[PathBuf]) -> Result<(), String> {
         })?;
         if metadata.is_symlink() {
             return Err(format!(
-                "{path_text} is a symbolic link, of which only the link would be saved. Write the path to which the link leads"
+                "{path_text} is a symbolic link, so only the link itself would be saved. Use the path that it points to"
             ));
         }
     }
@@ -81,7 +81,7 @@ pub(super) fn emptied_folders(paths: &[PathBuf], sizes: &SizeHistory) -> Vec<Pat
 /// Returns the warning for a file backup that includes the disk image of a running guest.
 pub(super) fn live_image_warning(image: &Path) -> String {
     format!(
-        "{} is a disk of a running guest, so its copy may be inconsistent. Give the guest a backup with `restic` and without `paths`, and leave the image out here",
+        "{} is a disk of a running VM, so its copy may be inconsistent. Give the VM a backup with `restic` and without `paths`, and leave the image out here",
         image.display()
     )
 }

@@ -131,17 +131,17 @@ impl RestoreSwap {
         let targets = format_paths(&targets);
         let set_aside = format_paths(&set_aside_paths);
         let message = format!(
-            "a restore to {targets} was interrupted. It was not taken back, because the files may have been used since"
+            "a restore to {targets} was interrupted. It was not rolled back, because the files may have been used since"
         );
         if set_aside_paths.is_empty() {
             Ok(Some(format!("{message}. Check that they are complete")))
         } else if is_complete {
             Ok(Some(format!(
-                "{message}. All restored files are in their place. The previous files are in {set_aside}"
+                "{message}. All restored files are in place. The previous files are in {set_aside}"
             )))
         } else {
             Err(format!(
-                "{message}. They can be a mix of restored and previous files. Stop the workload, and move the previous files back from {set_aside}, or run `palisade restore` again. This message ends when you have moved or deleted {set_aside}"
+                "{message}. They may be a mix of restored and previous files. Stop the workload, and move the previous files back from {set_aside}, or run `palisade restore` again. This message clears when you have moved or deleted {set_aside}"
             ))
         }
     }

@@ -165,7 +165,7 @@ fn warning(backup: &LocalBackup, repository: &Repository, vanished: &str) -> Job
     } else {
         "Check which program or person deletes there".to_owned()
     };
-    format!("{vanished}. {advice}. To end this warning, run `palisade backup accept {name}`").into()
+    format!("{vanished}. {advice}. To clear this warning, run `palisade backup accept {name}`").into()
 }
 
 impl LocalBackup {

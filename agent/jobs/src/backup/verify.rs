@@ -50,7 +50,7 @@ pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, J
         let listed = repository::list_snapshots(backup, tool, &ledger, run)?;
         let warning = vanished::check(backup, tool, &identity, &ledger, &listed, run);
         let summary = if verified_parts.is_empty() {
-            "nothing is to be read today".to_owned()
+            "nothing is due for verification today".to_owned()
         } else {
             format!("read {} without an error", verified_parts.join(", "))
         };

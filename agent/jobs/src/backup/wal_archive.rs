@@ -34,7 +34,7 @@ pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, J
             }
             Err(JobError::Failed(error)) => {
                 failures.push(error.with_prefix(&format!(
-                    "the WAL of PostgreSQL does not reach {}",
+                    "the WAL of PostgreSQL is not reaching {}",
                     tool.repository().location
                 )));
             }
@@ -62,7 +62,7 @@ pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, J
     }
     match sent_count {
         0 => Ok("the archive has the WAL of PostgreSQL".to_owned().into()),
-        sent_count => Ok(format!("sent {sent_count} WAL segments that the archive lacked").into()),
+        sent_count => Ok(format!("sent {sent_count} WAL segments that were missing from the archive").into()),
     }
 }
 

@@ -67,7 +67,7 @@ pub(crate) fn remove_rules() -> Result<(), String> {
             |verb| output(Command::new("nft").args([verb, "table", family, TABLE]), TimeLimit::QUICK_QUERY);
         if nft("list")?.status.success() && !nft("delete")?.status.success() {
             return Err(format!(
-                "the rules of a drill cannot be removed. Run `nft delete table {family} {TABLE}`"
+                "the drill's firewall rules cannot be removed. Run `nft delete table {family} {TABLE}`"
             ));
         }
     }
@@ -142,7 +142,7 @@ impl Job for DrillFaultJob {
                 None => {
                     drill.has_fault_begun = true;
                     let fault = if drill.fault.kind == DrillKind::Host {
-                        "falls silent"
+                        "becomes unreachable"
                     } else {
                         "cuts each of its links in turn"
                     };
@@ -152,7 +152,7 @@ impl Job for DrillFaultJob {
             Ok(())
         })?;
         if drill.has_fault_ended {
-            return Ok("no fault was caused".to_owned().into());
+            return Ok("no fault was injected".to_owned().into());
         }
 
         run.register_leftover(Leftover::DrillRules)?;
@@ -167,7 +167,7 @@ impl Job for DrillFaultJob {
             drill.has_fault_ended = true;
             match &outcome {
                 Ok(failure) => drill.failure = drill.failure.take().or_else(|| failure.clone()),
-                Err(reason) => abort(drill, &format!("the fault on {} has failed: {reason}", status.host)),
+                Err(reason) => abort(drill, &format!("the fault on {} failed: {reason}", status.host)),
             }
             add_event(drill, new_event(&format!("{} has ended the fault", status.host)));
             Ok(())
@@ -188,13 +188,13 @@ impl DrillFaultJob {
         let is_target = drill.stage == DrillStage::InjectingFault
             && drill.incarnation.as_ref() == Some(&status.incarnation);
         if drill.has_fault_begun {
-            Some(format!("the program that caused the fault on {host} was interrupted"))
+            Some(format!("the program that injected the fault on {host} was interrupted"))
         } else if !is_target || !exemption_lasts_long_enough {
-            Some(format!("the command for the fault has reached {host} too late"))
+            Some(format!("the command to inject the fault reached {host} too late"))
         } else if !status.quorate || status.view != status.electorate {
-            Some(format!("{host} does not reach every member"))
+            Some(format!("{host} cannot reach every member"))
         } else if !preflight::is_within_hours(&self.cluster) {
-            Some("the hours of [drills] are over".to_owned())
+            Some("the time window in [drills] has ended".to_owned())
         } else {
             None
         }
@@ -215,7 +215,7 @@ impl DrillFaultJob {
             }
             run.pause(POLL_INTERVAL * 4)?;
         }
-        Ok(Some(format!("the silent host was not powered off within {} s", duration.as_secs())))
+        Ok(Some(format!("the unreachable host was not powered off within {} s", duration.as_secs())))
     }
 
     /// Drops the heartbeats on each of this host's links in turn. Returns `Some(reason)` if the drill has
@@ -241,7 +241,9 @@ impl DrillFaultJob {
                         .is_some_and(|ms| Duration::from_millis(ms) > suspect_timeout * 3 / 5)
                 };
                 if let Some(other) = members.iter().filter(|name| *name != host).find(is_silent) {
-                    return Ok(Some(format!("{host} did not hear {other} without its link {link}")));
+                    return Ok(Some(format!(
+                        "{host} received no heartbeats from {other} without its link {link}"
+                    )));
                 }
                 if self.should_end_fault() {
                     return Ok(None);
@@ -261,7 +263,7 @@ impl DrillFaultJob {
         let this_host = agent::status()?.host;
         let mut drill = update_drill(self.drill_number, |drill, status| {
             if !status.quorate || status.view != status.electorate {
-                abort(drill, &format!("{this_host} does not reach every member"));
+                abort(drill, &format!("{this_host} cannot reach every member"));
             } else if drill.stage == DrillStage::InjectingFault
                 && drill.hosts_ready_for_cut.insert(this_host.clone())
                 && drill.hosts_ready_for_cut.len() == drill.site_incarnations.len()
@@ -273,7 +275,7 @@ impl DrillFaultJob {
         })?;
         while !drill.has_fault_begun {
             if drill.stage != DrillStage::InjectingFault {
-                return Ok("no fault was caused".to_owned().into());
+                return Ok("no fault was injected".to_owned().into());
             }
             run.pause(POLL_INTERVAL)?;
             drill = read_drill(self.drill_number)?;

@@ -62,7 +62,7 @@ impl ClientIngress {
         drop(run_command_line(&format!("ip link delete {VETH}")));
         let set_up_client_namespace = || {
             unshare(CloneFlags::CLONE_NEWNET)
-                .map_err(|error| format!("cannot make a network namespace: {error}"))?;
+                .map_err(|error| format!("cannot create a network namespace: {error}"))?;
             let host_pid = std::process::id();
             run_command_line(&format!(
                 "ip link add client address {VETH_MAC} type veth peer name {VETH} address {VETH_MAC} netns {host_pid}"
@@ -78,7 +78,7 @@ impl ClientIngress {
         // `unshare` affects only the calling thread, so it gets a thread of its own.
         let client_namespace = std::thread::scope(|scope| scope.spawn(set_up_client_namespace).join());
         let client_namespace =
-            client_namespace.map_err(|_| "cannot make a network namespace".to_owned())??;
+            client_namespace.map_err(|_| "cannot create a network namespace".to_owned())??;
 
         run_command_line(&format!("ip link set {VETH} arp off up"))?;
         for source in used_sources() {
@@ -139,6 +139,6 @@ fn run_command_line(line: &str) -> Result<String, String> {
     if exit.status.success() {
         Ok(exit.stdout)
     } else {
-        Err(format!("`{line}` has failed: {}", exit.stderr.trim()))
+        Err(format!("`{line}` failed: {}", exit.stderr.trim()))
     }
 }

@@ -80,11 +80,12 @@ impl Job for DrillLeadJob {
                 _ if previous_leader != status.host
                     && !notes::is_host_outside_cluster(&previous_leader, status) =>
                 {
-                    return Err(format!("host {previous_leader} leads the drill"));
+                    return Err(format!("host {previous_leader} is leading the drill"));
                 }
-                _ if previous_leader != status.host => {
-                    abort(drill, &format!("host {previous_leader}, which led the drill, was lost"))
-                }
+                _ if previous_leader != status.host => abort(
+                    drill,
+                    &format!("host {previous_leader}, which was leading the drill, left the cluster"),
+                ),
                 DrillStage::Ordered if !is_late => drill.stage = DrillStage::Preparing,
                 DrillStage::Ordered
                 | DrillStage::Preparing
@@ -93,7 +94,9 @@ impl Job for DrillLeadJob {
                 | DrillStage::Ended => {
                     abort(
                         drill,
-                        &format!("the program that led the drill on {previous_leader} was interrupted"),
+                        &format!(
+                            "the program that was leading the drill on {previous_leader} was interrupted"
+                        ),
                     );
                 }
             }
@@ -145,7 +148,7 @@ impl DrillLeadJob {
                 return Ok(());
             }
             if reported_backups != backups {
-                self.record_event(&format!("the drill waits, because {}", backups.join(", and ")))?;
+                self.record_event(&format!("the drill is waiting, because {}", backups.join(", and ")))?;
                 reported_backups = backups;
             }
             run.pause(POLL_INTERVAL * 10)?;
@@ -190,7 +193,7 @@ impl DrillLeadJob {
                 let body =
                     OrderBody { duration_ms: exemption_ms, ..OrderBody::new(&body.subject, &body.reason) };
                 agent::send_order(OrderKind::Exempt, &body, Some(host))
-                    .map_err(|error| format!("{host} cannot be told of the drill: {error}"))?;
+                    .map_err(|error| format!("{host} cannot be notified of the drill: {error}"))?;
             }
         }
 
@@ -204,7 +207,7 @@ impl DrillLeadJob {
         };
         update_drill(self.drill_number, |drill, _| {
             if drill.stage != DrillStage::Preparing {
-                return Err("it was ended before its fault".to_owned());
+                return Err("it was stopped before the fault was injected".to_owned());
             }
             drill.stage = DrillStage::InjectingFault;
             if let Some((_, text)) = &order {
@@ -277,7 +280,7 @@ impl DrillLeadJob {
 
         let drill = update_drill(self.drill_number, |drill, _| {
             if !drill.has_fault_begun {
-                add_event(drill, new_event("no fault was caused"));
+                add_event(drill, new_event("no fault was injected"));
             }
             drill.test_writes.clear();
             drill.stage = DrillStage::Ended;
@@ -323,7 +326,7 @@ impl DrillLeadJob {
                 _ if started_at.elapsed() > REJOIN_TIMEOUT || current_drill.is_dismissed => {
                     let state = state.map_or("unknown", HostState::name);
                     return Ok(HostOutcome::Missing(format!(
-                        "{host} has not come back: its state is `{state}`. `palisade why {host}` shows what happened"
+                        "{host} has not come back: its state is `{state}`. Run `palisade why {host}` to see what happened"
                     )));
                 }
                 (Some(HostState::Dead), _) if power_on_wait_started_at.elapsed() > POWER_ON_AFTER => {

@@ -39,7 +39,7 @@ pub(crate) fn begin(
 pub(super) fn begin_scheduled(cluster: &Cluster, fault: DrillFault, status: &Status) -> Result<bool, String> {
     let refusal = check_allowed(cluster, &fault).err();
     let mut drill =
-        Drill { is_scheduled: true, ..new_drill(status, fault, SCHEDULE_OPERATOR_NAME, "a regular drill") };
+        Drill { is_scheduled: true, ..new_drill(status, fault, SCHEDULE_OPERATOR_NAME, "a scheduled drill") };
     if let Some(reason) = &refusal {
         abort(&mut drill, &format!("it did not begin, because {reason}"));
         drill.stage = DrillStage::Ended;
@@ -68,7 +68,7 @@ pub(super) fn describe_objections(objections: &[String]) -> String {
     let mut shown: Vec<String> = objections.iter().take(MAX_SHOWN_OBJECTIONS).cloned().collect();
     let hidden_count = objections.len() - shown.len();
     if hidden_count > 0 {
-        shown.push(format!("{hidden_count} more reasons, which --dry-run shows"));
+        shown.push(format!("{hidden_count} more reasons. Use --dry-run to see them"));
     }
     shown.join("; ")
 }
@@ -120,7 +120,7 @@ fn new_drill(status: &Status, fault: DrillFault, ordered_by: &str, reason: &str)
         failure: None,
         has_fault_begun: false,
         has_fault_ended: false,
-        events: vec![new_event(&format!("{ordered_by} orders a drill of {fault}"))],
+        events: vec![new_event(&format!("{ordered_by} requested a drill of {fault}"))],
         workloads: Vec::new(),
         is_dismissed: false,
         fault: fault.clone(),
@@ -155,11 +155,11 @@ pub(crate) fn stop(ordered_by: &str) -> Result<String, String> {
                 drill.led_by = status.host.clone();
                 drill.is_dismissed = true;
             }
-            abort(drill, &format!("{ordered_by} has ended it"));
+            abort(drill, &format!("{ordered_by} stopped it"));
             Ok(())
         })?;
         return Ok(format!(
-            "drill {number} ends. A host that has fallen silent is still fenced, and comes back by itself"
+            "drill {number} is stopping. A host that is already unreachable will still be fenced, and comes back by itself"
         ));
     }
 
@@ -175,6 +175,6 @@ pub(crate) fn stop(ordered_by: &str) -> Result<String, String> {
     }
     Ok(format!(
         "no drill is running{}",
-        if alarmed_drills.is_empty() { "" } else { ". The alarm about the last one has ended" }
+        if alarmed_drills.is_empty() { "" } else { ". The alarm for the last one has been cleared" }
     ))
 }

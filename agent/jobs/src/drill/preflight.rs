@@ -51,7 +51,7 @@ impl Outlook {
         let backups = self
             .interrupted_backups
             .iter()
-            .map(|backup| format!("{backup}. Wait for its end, or add --wait"));
+            .map(|backup| format!("{backup}. Wait for it to finish, or add --wait"));
         self.objections.iter().cloned().chain(backups).collect()
     }
 }
@@ -100,7 +100,7 @@ pub fn evaluate(cluster: &Cluster, fault: &DrillFault) -> Result<Outlook, String
     let mut outlook = evaluate_ignoring_running_drill(cluster, fault, &status)?;
     if let Some(running) = status.newest_drill().filter(|head| head.runs_on.is_some()) {
         outlook.objections =
-            vec![format!("{}. Wait for its end, or run `palisade drill stop`", running.summary)];
+            vec![format!("{}. Wait for it to finish, or run `palisade drill stop`", running.summary)];
     }
     Ok(outlook)
 }
@@ -203,7 +203,7 @@ impl ClusterFacts<'_> {
             }
             _ => outlook
                 .objections
-                .push(format!("the agent does not know {} yet. Run `palisade reload`", fault.target)),
+                .push(format!("the agent does not know about {} yet. Run `palisade reload`", fault.target)),
         }
         outlook
     }
@@ -280,9 +280,9 @@ impl ClusterFacts<'_> {
         let delay_ms = self.cluster.timing.fence_delay.0;
         let delay_clause =
             if delay_ms == 0 { String::new() } else { format!(" after {}", format_seconds(delay_ms)) };
-        outlook
-            .effects
-            .push(format!("{name} falls silent, and the cluster powers it off and on again{delay_clause}"));
+        outlook.effects.push(format!(
+            "{name} becomes unreachable, and the cluster powers it off and on again{delay_clause}"
+        ));
 
         let Some(forecast) = forecast else { return };
         outlook.objections.extend(forecast.objections());
@@ -291,7 +291,7 @@ impl ClusterFacts<'_> {
             && forecast.quorum.margin < 1
             && !self.cluster.drills.allows_zero_margin
         {
-            outlook.objections.push("the quorum would have no margin: if another host failed during the drill, the cluster would lose its quorum. To accept this, write `without_margin = true` into [drills]".to_owned());
+            outlook.objections.push("the cluster would lose quorum if another host failed during the drill. To accept this risk, set `without_margin = true` in [drills]".to_owned());
         }
         for workload in &forecast.workloads {
             let workload_name = &workload.name;
@@ -335,7 +335,7 @@ impl ClusterFacts<'_> {
             None => outlook.objections.push(format!("workload {name} is not running")),
         }
         if forecast.is_some_and(|forecast| forecast.loses_last_replica_of(name)) {
-            outlook.objections.push(format!("workload {name} runs with the last in-sync replica"));
+            outlook.objections.push(format!("workload {name} is running on its last in-sync replica"));
         }
     }
 
@@ -350,11 +350,11 @@ impl ClusterFacts<'_> {
         if let Some(member) = self.members.iter().find(|member| survives_partition(member).is_none()) {
             outlook
                 .objections
-                .push(format!("{} has an earlier release, or does not reach both sites", member.host));
+                .push(format!("{} runs an earlier release, or cannot reach both sites", member.host));
         } else if is_cut && self.members.iter().any(|member| survives_partition(member) == Some(true)) {
             outlook
                 .objections
-                .push(format!("site {name} would go on if the link broke. Name the other site"));
+                .push(format!("site {name} would keep running if the link failed. Choose the other site"));
         }
         if is_cut {
             let duration = format_seconds(duration_ms(fault::site_isolation_duration(self.cluster)));
@@ -484,14 +484,20 @@ mod tests {
         let cases: &[(&str, Setup, DrillKind, &str, Option<&str>)] = &[
             ("", healthy, DrillKind::Host, "b", None),
             ("", failed_drill, DrillKind::Host, "b", None),
-            ("", no_margin, DrillKind::Host, "b", Some("the quorum would have no margin")),
+            (
+                "",
+                no_margin,
+                DrillKind::Host,
+                "b",
+                Some("would lose quorum if another host failed during the drill"),
+            ),
             (allow_no_margin, no_margin, DrillKind::Host, "b", None),
             (allow_no_margin, too_few_votes, DrillKind::Host, "b", Some("would lose its quorum")),
             ("", |status, _| status.view.truncate(3), DrillKind::Host, "d", Some("d is not a member")),
             ("[fencing]\nafter_off = \"off\"", healthy, DrillKind::Host, "b", Some("b would stay off")),
             ("", fence_alarm, DrillKind::Host, "c", Some("a reports a problem: no answer")),
             ("", last_replica, DrillKind::Host, "b", Some("the last in-sync replica of db")),
-            ("", last_replica, DrillKind::Workload, "db", Some("runs with the last in-sync replica")),
+            ("", last_replica, DrillKind::Workload, "db", Some("is running on its last in-sync replica")),
             ("", healthy, DrillKind::Workload, "db", None),
             ("", unmanaged, DrillKind::Workload, "db", Some("db is unmanaged")),
             ("", unmanaged, DrillKind::Host, "b", Some("db is unmanaged")),

@@ -72,7 +72,7 @@ impl RemoteClients {
                 let mut reason = String::new();
                 drop(error_output.take(MAX_LINE_BYTES).read_to_string(&mut reason));
                 *lock(&last_report) =
-                    Err(format!("ssh has ended: {}", reason.lines().last().unwrap_or_default()));
+                    Err(format!("ssh exited: {}", reason.lines().last().unwrap_or_default()));
             });
         }
         Self { machine: machine.to_owned(), ssh: ssh.ok(), last_report }
@@ -81,12 +81,12 @@ impl RemoteClients {
     pub(super) fn problem(&self) -> Option<String> {
         let reason = match &*lock(&self.last_report) {
             Ok(written_at) if written_at.elapsed() < MAX_REPORT_AGE => return None,
-            Ok(_) => "their answers are late".to_owned(),
+            Ok(_) => "their reports are late".to_owned(),
             Err(reason) => reason.clone(),
         };
         let machine = &self.machine;
         Some(format!(
-            "the clients on {machine} do not report ({reason}). Check that root can run `ssh {machine} which palisade-jobs`"
+            "the clients on {machine} are not reporting ({reason}). Check that root can run `ssh {machine} which palisade-jobs`"
         ))
     }
 }
@@ -137,7 +137,9 @@ pub(crate) fn serve() -> Result<(), String> {
     let mut line = String::new();
     std::io::stdin().lock().take(MAX_LINE_BYTES).read_line(&mut line).map_err(|error| error.to_string())?;
     let checks: BTreeMap<u16, ClientCheck> = serde_json::from_str(&line).map_err(|error| {
-        format!("the questions are not valid: {error}. Install the same version of palisade as on the hosts")
+        format!(
+            "the client checks are not valid: {error}. Install the same version of palisade as on the hosts"
+        )
     })?;
 
     let client_count = checks.keys().last().map_or(0, |last| usize::from(*last) + 1);

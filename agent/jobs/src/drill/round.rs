@@ -151,7 +151,7 @@ impl DrillRound<'_> {
             };
             let checks = ClientCheck::for_workload(workload);
             let clients = if checks.is_empty() {
-                Err("it has neither a `check` by HTTP or TCP, nor a `client` or a `program` in its `target`"
+                Err("it has neither an HTTP or TCP `check` nor a `client` or a `program` in its `target`"
                     .to_owned())
             } else {
                 Ok((all_checks.len()..).zip(checks.iter().cloned()).collect())
@@ -225,7 +225,7 @@ impl DrillRound<'_> {
                 .collect();
             if !failing_checks.is_empty() {
                 workload.clients = Err(format!(
-                    "beforehand, {client_machine} got no answer to {}",
+                    "before the fault, {client_machine} got no answer to {}",
                     client_check::describe(failing_checks.into_iter())
                 ));
             }
@@ -358,7 +358,10 @@ impl DrillRound<'_> {
                 _ if self.is_failback => true,
                 DrillKind::Host => have_hosts_left || current_drill.has_fault_ended,
                 DrillKind::Link if have_hosts_left => {
-                    return Ok(Some(format!("{} was lost with one of its links", drill.fault.target)));
+                    return Ok(Some(format!(
+                        "{} left the cluster when one of its links was cut",
+                        drill.fault.target
+                    )));
                 }
                 DrillKind::Link => current_drill.has_fault_ended,
                 // The workload still appears to run for a moment after the kill.
@@ -454,7 +457,7 @@ fn events_between(
     for host in lost_hosts {
         let is_member = |status: &Status| status.view.iter().any(|member| member == host);
         if is_member(previous_status) && !is_member(current_status) {
-            events.push(new_event(&format!("the other hosts have noticed the loss of {host}")));
+            events.push(new_event(&format!("the other hosts detected the loss of {host}")));
         }
         if !drill.has_incarnation_ended(host, previous_status)
             && drill.has_incarnation_ended(host, current_status)

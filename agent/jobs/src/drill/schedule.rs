@@ -141,7 +141,7 @@ pub(crate) fn poll(cluster: &Cluster, status: &Status) -> Result<(), String> {
 fn replace_note(old: Option<&ScheduleNote>, new: ScheduleNote) -> Result<(), String> {
     notes::update(NOTE_NAME, RequiredHosts::Quorum, |newest: Option<ScheduleNote>, _| {
         if newest.as_ref() != old {
-            return Err("another host has changed the schedule of drills".to_owned());
+            return Err("another host has changed the drill schedule".to_owned());
         }
         Ok(NoteChange::unjournaled(new.clone()))
     })?;

@@ -111,7 +111,7 @@ impl WatchedWorkload<'_> {
         let mut client_ips = self.clients.iter().flatten().flat_map(|(_, check)| check.addresses());
         let ip = client_ips.find(is_at_site).filter(|ip| !network::has_route(*ip))?;
         Some(format!(
-            "{} has no route to {ip}. Name a machine that reaches both sites in `clients_on` of [drills]",
+            "{} has no route to {ip}. Set `clients_on` in [drills] to a machine that can reach both sites",
             now.host
         ))
     }
@@ -181,7 +181,7 @@ impl WatchedWorkload<'_> {
 
         if let Some(writes) = observation.writes {
             if let TestWritesStage::Failed(reason) = &writes.stage {
-                return Some(format!("its numbered writes have failed: {reason}"));
+                return Some(format!("its numbered writes failed: {reason}"));
             }
             if !matches!(writes.stage, TestWritesStage::Counted(_)) {
                 return Some("its numbered writes were not counted".to_owned());
@@ -189,7 +189,7 @@ impl WatchedWorkload<'_> {
         } else if self.impact == DrillImpact::LosesReplica
             && self.workload.recovery_target.client_program.is_none()
         {
-            return Some("its writes may have waited for the lost replica, and no client writes. Add a `program` that does to its `target`".to_owned());
+            return Some("its writes may have waited for the lost replica, but no client tested writes. Add a `program` that writes to its `target`".to_owned());
         }
 
         let leader = &observation.status_after.host;
@@ -200,7 +200,7 @@ impl WatchedWorkload<'_> {
         });
         if shares_host_with_clients && has_bypassed_ingress {
             return Some(format!(
-                "{leader} runs it, and so has only reached itself{}. Name a machine outside the cluster in `clients_on` of [drills]",
+                "{leader} runs it, so the clients only tested local access{}. Set `clients_on` in [drills] to a machine outside the cluster",
                 observation.no_ingress_reason.map(|reason| format!(" ({reason})")).unwrap_or_default()
             ));
         }
@@ -222,12 +222,12 @@ impl WatchedWorkload<'_> {
             let [ipv4, ipv6] = SOURCE_ADDRESSES;
             let source = if service.addresses.first()?.is_ipv4() { ipv4 } else { ipv6 };
             let interface = attempts.entry_interface.as_ref()?;
-            Some(format!(", at the end from {source} through its own interface {interface}"))
+            Some(format!(", finally from {source} through its own interface {interface}"))
         });
         let machine = observation.client_machine.unwrap_or(&observation.status_after.host);
         let checks = client_check::describe(clients.iter().map(|(_, check)| check));
         Some(format!(
-            "{machine} has asked {} by {checks}{}",
+            "{machine} checked {} using {checks}{}",
             self.workload.name,
             ingress_clause.unwrap_or_default()
         ))
@@ -237,7 +237,7 @@ impl WatchedWorkload<'_> {
         let writes = observation.writes?;
         let counts = writes.counts()?;
         Some(format!(
-            "{} has written {} numbered rows to {}, of which {} are lost",
+            "{} wrote {} numbered rows to {}, of which {} were lost",
             writes.writer_host, counts.acknowledged, self.workload.name, counts.lost
         ))
     }
@@ -262,12 +262,14 @@ enum RecoveryFailure {
 impl fmt::Display for RecoveryFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
-            Self::NotRunning => f.write_str("has not started again"),
-            Self::RunsOnLostHost => f.write_str("runs on no other host than the one of the fault"),
-            Self::NotAnswering => f.write_str("does not answer its clients"),
-            Self::NotAcknowledgingWrites => f.write_str("does not acknowledge writes"),
+            Self::NotRunning => f.write_str("did not restart"),
+            Self::RunsOnLostHost => f.write_str("is running only on the host where the fault was injected"),
+            Self::NotAnswering => f.write_str("is not responding to its clients"),
+            Self::NotAcknowledgingWrites => f.write_str("is not acknowledging writes"),
             Self::LostWrites(count) => write!(f, "has lost {count} acknowledged writes"),
-            Self::ReplicaWasBehind => f.write_str("runs with a replica that lacked acknowledged writes"),
+            Self::ReplicaWasBehind => {
+                f.write_str("is running on a replica that was missing acknowledged writes")
+            }
             Self::TooSlow { took_ms, target_ms } => {
                 write!(
                     f,

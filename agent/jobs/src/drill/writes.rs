@@ -99,7 +99,7 @@ impl Job for DrillWritesJob {
                         .or_insert_with(|| scope.spawn(move || self.perform_stage(workload, &stage)));
                 }
                 if threads.is_empty() {
-                    return Ok("the writes of the drill have ended".to_owned().into());
+                    return Ok("the drill's writes have ended".to_owned().into());
                 }
                 run.pause(POLL_INTERVAL)?;
             }
@@ -208,7 +208,7 @@ impl DrillWritesJob {
         drop(session);
 
         let end_ms = duration_ms(started_at.elapsed());
-        let primary = find_primary(name).ok_or("the database runs nowhere")?;
+        let primary = find_primary(name).ok_or("the database is not running on any host")?;
         let mut final_query = self.psql_command(database, &primary)?;
         final_query.args([
             "--command",
@@ -218,7 +218,7 @@ impl DrillWritesJob {
         ]);
         let stored = run_query(final_query.args(["--command", &format!("drop table {TABLE}")]))?;
         let outage_threshold_ms =
-            outage_threshold_ms.ok_or("the database has not acknowledged the first writes in time")?;
+            outage_threshold_ms.ok_or("the database did not acknowledge the first writes in time")?;
         let stored_numbers = stored.lines().filter_map(|line| line.parse().ok()).collect();
         Ok(count_writes(&acknowledged, &stored_numbers, outage_threshold_ms, end_ms))
     }
@@ -270,7 +270,9 @@ fn create_table(database: &Database) -> Result<(), String> {
         "select from pg_class where oid = to_regclass('{TABLE}') and pg_get_userbyid(relowner) <> '{REPLICATION_ROLE}'"
     );
     if run_query(&mut database.psql_command(&format!("select exists ({foreign_table})"))?)?.trim() != "f" {
-        return Err(format!("the database `postgres` has a {TABLE} that is not Palisade's. Rename it"));
+        return Err(format!(
+            "the database `postgres` has a {TABLE} that does not belong to Palisade. Rename it"
+        ));
     }
 
     let create = format!(

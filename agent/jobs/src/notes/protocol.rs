@@ -192,7 +192,7 @@ async fn read_member_versions<T>(
         // gone, although it has returned and written the version that was just read.
         let status_after = transport.status().await.map_err(NoteError::Unreachable)?;
         if !status_after.quorate || !member_incarnations(&status_after).eq(member_incarnations(&status)) {
-            return Err(NoteError::Unreachable("the members of the cluster are changing".to_owned()));
+            return Err(NoteError::Unreachable("cluster membership is changing".to_owned()));
         }
         status = status_after;
     }
@@ -348,7 +348,7 @@ fn unreachable_error(host: &str, error: &str) -> NoteError {
 }
 
 fn describe_unknown_outcome(error: &str) -> String {
-    format!("{error}. The change may have been made, so look at `palisade status` before you repeat it")
+    format!("{error}. The change may have been made, so check `palisade status` before you repeat it")
 }
 
 #[cfg(test)]

@@ -65,7 +65,7 @@ impl EndPlansJob {
             return Ok(());
         }
         let change = |plan: Option<PlanRun>, _: &Status| {
-            let mut plan = plan.filter(PlanRun::is_over).ok_or("the plan has begun again")?;
+            let mut plan = plan.filter(PlanRun::is_over).ok_or("the plan was started again")?;
             for step in &mut plan.steps {
                 let is_drain_of_undrained_host =
                     hosts.iter().any(|host| step.host_for_action("drain") == Some(host));
@@ -88,8 +88,13 @@ impl EndPlansJob {
             let Some(stopped_run) = self.run_awaiting_step_end(note) else { return Ok(()) };
             if remaining_pids.is_empty() {
                 let change = |plan: Option<PlanRun>, _: &Status| {
-                    let plan = plan.filter(|plan| *plan == stopped_run).ok_or("the plan has begun again")?;
-                    let text = format!("plan {}: no program of {} is left", plan.plan, plan.describe_step());
+                    let plan =
+                        plan.filter(|plan| *plan == stopped_run).ok_or("the plan was started again")?;
+                    let text = format!(
+                        "plan {}: no process of {} is still running",
+                        plan.plan,
+                        plan.describe_step()
+                    );
                     Ok(NoteChange::journaled(PlanRun { step_may_run_on: None, ..plan }, text))
                 };
                 notes::update(note, RequiredHosts::Quorum, change).map_err(String::from)?;
@@ -140,6 +145,6 @@ impl Job for EndPlansJob {
         for note in &self.stopped_run_notes {
             self.mark_drains_undone(note)?;
         }
-        Ok("no program of a stopped plan is left".to_owned().into())
+        Ok("no process of a stopped plan is still running".to_owned().into())
     }
 }

@@ -76,7 +76,7 @@ fn check_question(
     };
     let reason = match named_question {
         Some(named_question) if run.question() != Some(named_question) => {
-            format!("the plan does not wait at question {named_question}")
+            format!("the plan is not waiting at question {named_question}")
         }
         // Operators use the same command to answer "yes" and to skip a halted step. Without a question ID,
         // this may be a repeated "yes" to an earlier question, which must not skip the step.
@@ -84,7 +84,7 @@ fn check_question(
             && matches!(run.state, PlanRunState::Halted(_))
             && has_passed_question() =>
         {
-            "this answer would skip a step that has failed, and names no question".to_owned()
+            "this answer would skip a failed step, and does not specify a question".to_owned()
         }
         Some(_) | None => return Ok(()),
     };
@@ -106,15 +106,17 @@ fn update_run_for_answer(
             run.state = PlanRunState::StoppedBy(operator.to_owned());
             "ends the plan"
         }
-        _ if !run.awaits_operator() => return Err(format!("{}, and waits for no answer", run.summary())),
+        _ if !run.awaits_operator() => {
+            return Err(format!("{}, and is not waiting for an answer", run.summary()));
+        }
         OperatorAnswer::Restore(_) if !run.accepts_restore_point => {
-            return Err(format!("the plan does not ask for a time now: {}", run.summary()));
+            return Err(format!("the plan is not asking for a time: {}", run.summary()));
         }
         OperatorAnswer::Restore(point) => {
             if let Some(time) = point.time() {
                 restore_point::check_in_past(time, SystemTime::now())?;
             }
-            let chosen = format!("{operator} has chosen {}", point.describe());
+            let chosen = format!("{operator} chose {}", point.describe());
             run.restore_point = Some(point.clone());
             run.state = PlanRunState::Running;
             if !is_at_question {
@@ -128,15 +130,18 @@ fn update_run_for_answer(
             return Ok(format!("chooses {}", point.describe()));
         }
         OperatorAnswer::ConfirmOrSkip if run.asks_restore_time() => {
-            return Err(format!("nothing was restored, because the answer names no time: {}", run.summary()));
+            return Err(format!(
+                "nothing was restored, because the answer does not specify a time: {}",
+                run.summary()
+            ));
         }
         OperatorAnswer::ConfirmOrSkip if is_at_question => {
-            set_step_state(run, StepState::Done, &format!("{operator} has answered yes"));
+            set_step_state(run, StepState::Done, &format!("{operator} answered yes"));
             advance_step(run);
             "answers yes"
         }
         OperatorAnswer::ConfirmOrSkip => {
-            set_step_state(run, StepState::Skipped, &format!("{operator} has skipped it"));
+            set_step_state(run, StepState::Skipped, &format!("{operator} skipped it"));
             advance_step(run);
             "skips the step"
         }

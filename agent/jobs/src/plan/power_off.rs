@@ -96,7 +96,7 @@ impl Job for PowerOffJob {
     fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
         let status = agent::status()?;
         let Some(plan) = self.run_requesting_shutdown(&status) else {
-            return Ok("no plan wants this host off".to_owned().into());
+            return Ok("no plan requires this host to shut down".to_owned().into());
         };
 
         let mut shutdown =
@@ -109,15 +109,17 @@ impl Job for PowerOffJob {
             is_shutdown_requested = !matches!(requesting_run, Some(None));
             match (ups_state, requesting_run.flatten()) {
                 _ if !is_shutdown_requested => Some("the plan was ended"),
-                (Some(ups_state), _) if !ups_state.is_critical => Some("its UPS is not empty"),
-                (None, Some(plan)) if plan.ups_has_mains => Some("the mains are back"),
+                (Some(ups_state), _) if !ups_state.is_critical => Some("its UPS battery is not low"),
+                (None, Some(plan)) if plan.ups_has_mains => Some("mains power is back"),
                 (Some(_) | None, _) => None,
             }
         })?;
 
         let reason = match decision {
             ShutdownDecision::ShutDown => return Ok(shutdown.power_off_or_reboot(run)?.into()),
-            ShutdownDecision::LeaveToUpsmon => return Ok("upsmon shuts this host down".to_owned().into()),
+            ShutdownDecision::LeaveToUpsmon => {
+                return Ok("upsmon is shutting this host down".to_owned().into());
+            }
             ShutdownDecision::StayOn(reason) => reason,
         };
         let text = format!("{} stays on, because {reason}", status.host);
@@ -149,7 +151,7 @@ pub fn shut_down_for_ups(cluster: &Cluster, reason: &str) -> Result<String, Stri
     let owned_reason = reason.to_owned();
     std::thread::spawn(move || {
         if let Err(error) = begin_ups_shutdown_run(&owned_cluster, &owned_reason) {
-            eprintln!("palisade: the other hosts were not told: {error}");
+            eprintln!("palisade: the other hosts were not notified: {error}");
         }
     });
 
@@ -189,7 +191,7 @@ fn begin_ups_shutdown_run(cluster: &Cluster, reason: &str) -> Result<(), String>
 fn update_power_down_run(text: &str, apply: impl Fn(&mut PlanRun)) -> Result<(), String> {
     notes::update(&note_name(POWER_DOWN_PLAN), RequiredHosts::LocalOnly, |plan: Option<PlanRun>, _| {
         let mut plan =
-            plan.filter(|plan| !plan.shutdown_incarnations.is_empty()).ok_or("the plan has gone on")?;
+            plan.filter(|plan| !plan.shutdown_incarnations.is_empty()).ok_or("the plan has moved on")?;
         apply(&mut plan);
         Ok(NoteChange::journaled(plan, text.to_owned()))
     })?;
@@ -318,7 +320,7 @@ impl<'a> Shutdown<'a> {
         let had_mains = self.ups_state.replace(ups_state).is_some_and(|before| before.has_mains);
         if self.has_agent_accepted && is_primary && has_mains != had_mains {
             let text = format!(
-                "plan {POWER_DOWN_PLAN}: the mains are {}",
+                "plan {POWER_DOWN_PLAN}: mains power is {}",
                 if had_mains { "gone again" } else { "back" }
             );
             // A failure is ignored: hosts that do not hear of the change shut down, which is safe.
@@ -335,9 +337,9 @@ impl<'a> Shutdown<'a> {
         let should_reboot =
             self.ups_state.as_ref().is_some_and(|ups| ups.has_mains && ups.remove_powerdown_flag());
         let (verb, text) = if should_reboot {
-            ("reboot", "this host reboots, because its UPS has mains")
+            ("reboot", "this host is rebooting, because its UPS has mains power")
         } else {
-            ("poweroff", "this host shuts down")
+            ("poweroff", "this host is shutting down")
         };
         // If the file cannot be written, the order is merely repeated.
         drop(std::fs::write(SHUTDOWN_ORDERED_FILE, verb));

@@ -148,7 +148,7 @@ pub(super) fn take_over(
     let mut run = run.filter(|run| run.state == PlanRunState::Running).ok_or("the plan is not running")?;
     let previous_host = std::mem::replace(&mut run.host, status.host.clone());
     if previous_host != status.host && !is_host_outside_cluster(&previous_host, status) {
-        return Err(format!("host {previous_host} works on the plan"));
+        return Err(format!("host {previous_host} is running the plan"));
     }
 
     let has_rebooted = !run.member_incarnations.is_empty()
@@ -166,7 +166,7 @@ pub(super) fn take_over(
     }
 
     let text = format!(
-        "plan {}: {} goes on at {}, because {previous_host} is gone",
+        "plan {}: {} continues at {}, because {previous_host} left the cluster",
         run.plan,
         status.host,
         run.describe_step()
@@ -249,13 +249,15 @@ pub(super) fn next_action(run: &PlanRun, step: &PlanStep, is_done: Option<bool>)
     let (begun, done) = begun_and_ended_states(run);
     let was_interrupted = run.steps.get(run.step_index).is_some_and(|step_run| step_run.state == begun);
     match (is_done, was_interrupted) {
-        (Some(true), true) => StepAction::FinishWithoutWork(done, "it was found done after an interruption"),
+        (Some(true), true) => {
+            StepAction::FinishWithoutWork(done, "it turned out to be done after an interruption")
+        }
         (Some(true), false) => StepAction::FinishWithoutWork(
             if run.is_undoing { done } else { StepState::Skipped },
             "there was nothing to do",
         ),
         (None, true) if !StepExecutor::may_be_repeated(step) => StepAction::Halt(
-            "the step was interrupted, and may or may not be done. Check it, because it has no `done` that tells",
+            "the step was interrupted, and may or may not have completed. It has no `done` check, so verify it yourself",
         ),
         (Some(false) | None, _) => StepAction::Begin,
     }

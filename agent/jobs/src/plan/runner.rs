@@ -85,7 +85,9 @@ impl PlanRunnerJob {
             steps.get(plan.step_index).zip(plan.steps.get(plan.step_index).map(|step| step.state))
         else {
             let host = &plan.host;
-            return Err(format!("cluster.toml or the release on {host} has other steps than this run").into());
+            return Err(
+                format!("cluster.toml or the release on {host} has different steps from this run").into()
+            );
         };
         let executor = StepExecutor { cluster: &self.cluster, plan_run: plan, job_run: run };
 
@@ -96,7 +98,7 @@ impl PlanRunnerJob {
             (false, _) => step,
             (true, Some(inverse)) => inverse,
             (true, None) => {
-                let journal_text = if has_effect { Some("has nothing that takes it back") } else { None };
+                let journal_text = if has_effect { Some("cannot be undone") } else { None };
                 return self.persist(plan, run, |plan, _| advance_step(plan), journal_text);
             }
         };
@@ -157,11 +159,9 @@ impl PlanRunnerJob {
                 plan.accepts_restore_point = true;
             };
             return match &plan.restore_point {
-                Some(point) => finish_step(
-                    plan,
-                    ended_state,
-                    &format!("{} has chosen {}", plan.ordered_by, point.describe()),
-                ),
+                Some(point) => {
+                    finish_step(plan, ended_state, &format!("{} chose {}", plan.ordered_by, point.describe()))
+                }
                 None => self.persist(plan, run, ask, Some("waits for an answer")),
             };
         }
@@ -270,7 +270,7 @@ impl PlanRunnerJob {
                 // Keep retrying, because a brief fault must not lose the result of a step.
                 Err(NoteError::Unreachable(reason)) => {
                     eprintln!(
-                        "palisade-jobs: the plan waits until every member can take its progress: {reason}"
+                        "palisade-jobs: the plan is waiting until every member can store its progress: {reason}"
                     );
                     run.pause(Duration::from_secs(1))?;
                 }

@@ -263,7 +263,7 @@ impl StepExecutor<'_> {
         if let PlanStep::RunProgram(program) = step {
             let last_line = self.run_program(&argv, Duration::from_millis(program.timeout.0))??;
             return match self.is_done(step)? {
-                Some(false) => Err("its program has succeeded, but its `done` says that it is not done"
+                Some(false) => Err("its program succeeded, but its `done` check reports that it is not done"
                     .to_owned()
                     .into()),
                 Some(true) | None => Ok(last_line),
@@ -296,7 +296,7 @@ impl StepExecutor<'_> {
         while self.is_done(step)? == Some(false) {
             if started_at.elapsed() > limit {
                 return Err(format!(
-                    "it has had no effect within {} min. See `palisade status`",
+                    "it had no effect within {} min. See `palisade status`",
                     limit.as_secs() / 60
                 )
                 .into());

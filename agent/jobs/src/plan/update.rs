@@ -165,7 +165,7 @@ impl HostUpdate<'_> {
         let run = self.executor.job_run;
         if run.run_checked(&mut systemctl(&["is-enabled", "--quiet", "palisade"])).is_err() {
             return Err(format!(
-                "the agent would not start at the boot. Run `systemctl enable palisade` on {}",
+                "the agent would not start at boot. Run `systemctl enable palisade` on {}",
                 self.host
             )
             .into());
@@ -174,7 +174,7 @@ impl HostUpdate<'_> {
         self.wait_until_host_may_leave(UpdatePhase::AfterDrain)?;
         run.run_checked(&mut systemctl(&["reboot", "--no-block"]))?;
         self.wait_until_clear(REBOOT_START_TIMEOUT, || {
-            Ok(vec![UpdateObstacle::TransientFault(format!("{} has not begun to reboot", self.host))])
+            Ok(vec![UpdateObstacle::TransientFault(format!("{} has not started rebooting", self.host))])
         })
     }
 

@@ -65,7 +65,7 @@ fn check_restic_variable(
         let file = SecretRef::File(path.into());
         repository.password.as_ref() == Some(&file) || read_secret(&file).is_ok_and(|text| is_password(&text))
     };
-    let password_mismatch = format!("`{name}` does not give the `password` of cluster.toml");
+    let password_mismatch = format!("`{name}` does not match the `password` in cluster.toml");
 
     match name {
         "RESTIC_REPOSITORY" if without_login(value) == without_login(location) => {
@@ -74,28 +74,28 @@ fn check_restic_variable(
         "RESTIC_REPOSITORY" => {
             let other_location = redact_address(value);
             Err(format!(
-                "`{name}` names another place than the `repository` of cluster.toml, {location}. Backups that were made with this line are in {other_location}. To go on there, write that address as `repository`. To use {location}, remove the line, and create a missing repository with `palisade backup run NAME --init`"
+                "`{name}` points to a different location than the `repository` in cluster.toml, {location}. Backups that were made with this line are in {other_location}. To keep using that location, set `repository` to it. To use {location}, remove the line, and create a missing repository with `palisade backup run NAME --init`"
             ))
         }
         "RESTIC_REPOSITORY_FILE" => {
             let address = read_secret(&SecretRef::File(value.into()))?;
             if without_login(&address) != without_login(location) {
                 return Err(format!(
-                    "the file in `{name}` names another place than the `repository` of cluster.toml, {location}. {NO_BACKUP_WAS_MADE}. Remove the line, or correct `repository`"
+                    "the file in `{name}` points to a different location than the `repository` in cluster.toml, {location}. {NO_BACKUP_WAS_MADE}. Remove the line, or correct `repository`"
                 ));
             }
             Ok(VariableAction::SetRepository(repository.address_from_location(&address)))
         }
         "RESTIC_PASSWORD" if is_password(value) => Ok(VariableAction::Omit),
         "RESTIC_PASSWORD" => Err(format!(
-            "{password_mismatch}. restic has ignored this line, so the backups are encrypted with `password`. Remove the line"
+            "{password_mismatch}. restic ignored this line, so the backups are encrypted with `password`. Remove the line"
         )),
         "RESTIC_PASSWORD_FILE" if file_has_password(value) => Ok(VariableAction::Omit),
         "RESTIC_PASSWORD_FILE" => {
             // SAFE-6: a value that is not a path may be the password itself.
-            let file = if value.starts_with('/') { value } else { "the file of this line" };
+            let file = if value.starts_with('/') { value } else { "the file named on this line" };
             Err(format!(
-                "{password_mismatch}. Backups that were made with this line are encrypted with the password in {file}. Keep that file. Name it as `password`, and remove the line"
+                "{password_mismatch}. Backups that were made with this line are encrypted with the password in {file}. Keep that file. Set `password` to it, and remove the line"
             ))
         }
         "RESTIC_PASSWORD_COMMAND" => match value.split_whitespace().collect::<Vec<_>>().as_slice() {
@@ -103,7 +103,7 @@ fn check_restic_variable(
                 Ok(VariableAction::Omit)
             }
             _ => Err(format!(
-                "`{name}` cannot replace the `password` of cluster.toml. {NO_BACKUP_WAS_MADE}. Write the password into the file that `password` names, and remove the line"
+                "`{name}` cannot replace the `password` in cluster.toml. {NO_BACKUP_WAS_MADE}. Write the password into the file that `password` names, and remove the line"
             )),
         },
         _ => Ok(VariableAction::Keep),
@@ -133,7 +133,7 @@ fn redact_address(address: &str) -> String {
         (_, Some((login, _))) if !login.starts_with('/') && login.matches(':').count() > 1 => String::new(),
         (_, Some(_) | None) => address.to_owned(),
     };
-    if is_plain(&redacted) { redacted } else { "the place that the line names".to_owned() }
+    if is_plain(&redacted) { redacted } else { "the location given on that line".to_owned() }
 }
 
 fn check_pgbackrest_option(
@@ -144,7 +144,7 @@ fn check_pgbackrest_option(
     read_secret: SecretReader<'_>,
 ) -> Result<VariableAction, String> {
     let option = repository_option_name(name)
-        .ok_or("the file may only have options of the repository, such as `repo1-s3-key=...`")?;
+        .ok_or("the file may contain only repository options, such as `repo1-s3-key=...`")?;
 
     if let Some(SettingComparison { setting, agrees }) =
         compare_with_setting(&option, value, repository, read_secret)?
@@ -153,17 +153,17 @@ fn check_pgbackrest_option(
             return Ok(VariableAction::Omit);
         }
         return Err(format!(
-            "`{name}` contradicts the `{setting}` of cluster.toml. {NO_BACKUP_WAS_MADE}. Remove the line, and correct `{setting}` if the line is right"
+            "`{name}` contradicts the `{setting}` in cluster.toml. {NO_BACKUP_WAS_MADE}. Remove the line, and correct `{setting}` if the line is right"
         ));
     }
     if option.starts_with("host") {
         return Err(format!(
-            "`{name}` is not possible, because only the repository's host could then make the backups. Use a shared directory or object storage"
+            "`{name}` is not supported, because only the repository's host could then make the backups. Use a shared directory or object storage"
         ));
     }
     if option.starts_with("retention") {
         return Err(format!(
-            "with `{name}`, pgBackRest would delete backups or their log by itself. Remove the line, and write `keep` in cluster.toml"
+            "with `{name}`, pgBackRest would delete backups or their WAL by itself. Remove the line, and set `keep` in cluster.toml"
         ));
     }
     if REPEATABLE_OPTIONS.contains(&option.as_str()) {
@@ -283,16 +283,22 @@ mod tests {
                     "RESTIC_PASSWORD=hunter2\nRESTIC_PASSWORD_FILE=/copy\nRESTIC_PASSWORD_COMMAND=cat /own",
                     "kept: .",
                 ),
-                ("A=b\nRESTIC_REPOSITORY=/mnt/old", "line 2: `RESTIC_REPOSITORY` names another place"),
+                (
+                    "A=b\nRESTIC_REPOSITORY=/mnt/old",
+                    "line 2: `RESTIC_REPOSITORY` points to a different location",
+                ),
                 ("RESTIC_REPOSITORY=sftp:u@b.lan:/old", "are in sftp:u@b.lan:/old. "),
                 ("RESTIC_REPOSITORY=rest:https://u:hunter2@b.lan/old", "are in rest:https://b.lan/old. "),
-                ("RESTIC_REPOSITORY=rest:https://u:hunter/2@b.lan/shop", "names another place"),
-                ("RESTIC_REPOSITORY=rest:u:hunter2@b.lan/shop", "the place that the line names"),
-                ("RESTIC_REPOSITORY=rclone::s3,secret_access_key=hunter2:b", "the place that the line names"),
-                ("RESTIC_REPOSITORY_FILE=/other", "names another place"),
+                ("RESTIC_REPOSITORY=rest:https://u:hunter/2@b.lan/shop", "points to a different location"),
+                ("RESTIC_REPOSITORY=rest:u:hunter2@b.lan/shop", "the location given on that line"),
+                (
+                    "RESTIC_REPOSITORY=rclone::s3,secret_access_key=hunter2:b",
+                    "the location given on that line",
+                ),
+                ("RESTIC_REPOSITORY_FILE=/other", "points to a different location"),
                 ("RESTIC_PASSWORD=hunter1", "the backups are encrypted with `password`"),
                 ("RESTIC_PASSWORD_FILE=/old", "encrypted with the password in /old. "),
-                ("RESTIC_PASSWORD_FILE=hunter1", "does not give the `password`"),
+                ("RESTIC_PASSWORD_FILE=hunter1", "does not match the `password`"),
                 ("RESTIC_PASSWORD_COMMAND=echo hunter2", "cannot replace the `password`"),
             ],
         );
@@ -315,9 +321,9 @@ mod tests {
                 ("repo2-type=posix", "contradicts the `repository`"),
                 ("repo1-cipher-pass=hunter1", "contradicts the `password`"),
                 ("repo1-cipher-type=none", "contradicts the `password`"),
-                ("repo1-retention-diff=1", "write `keep`"),
+                ("repo1-retention-diff=1", "set `keep`"),
                 ("repo1-host=b.lan", "only the repository's host"),
-                ("pg1-path=/x", "only have options of the repository"),
+                ("pg1-path=/x", "contain only repository options"),
                 ("repo1-s3-key=hunter1\nrepo2-s3-key=hunter2", "are the same option"),
             ],
         );

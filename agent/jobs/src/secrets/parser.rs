@@ -55,7 +55,7 @@ pub(super) fn parse_variables(text: &str) -> Result<Vec<EnvironmentVariable>, Li
         let ParsedValue { value, has_comment } = parse_value(raw_value).map_err(line_error)?;
         if has_comment && is_passphrase_variable(name) {
             return Err(line_error(
-                "the text after ` #` may be a comment or a part of the passphrase. Until now it was a part of it. To keep that passphrase, put everything after `=` in single quotation marks. Otherwise, move the comment to a line of its own",
+                "the text after ` #` may be a comment or part of the passphrase. Until now it was treated as part of it. To keep that passphrase, put everything after `=` in single quotation marks. Otherwise, move the comment to a line of its own",
             ));
         }
         variables.push(EnvironmentVariable { line, name: name.to_owned(), value: value.to_owned() });
@@ -107,7 +107,7 @@ fn parse_value(raw_value: &str) -> Result<ParsedValue<'_>, &'static str> {
     let quote = characters.next().filter(|first| QUOTES.contains(first));
     let (value, comment) = match quote {
         Some(quote) => split_quoted(characters.as_str(), quote).ok_or(
-            "the value begins with a quotation mark, and does not end with it. Write one variable in each line. If the quotation mark is a part of the value, put the value in the other kind of quotation marks",
+            "the value begins with a quotation mark, and does not end with it. Write one variable per line. If the quotation mark is part of the value, put the value in the other kind of quotation marks",
         )?,
         None => split_unquoted(raw_value),
     };
@@ -198,10 +198,10 @@ mod tests {
             ("=hunter2", "NAME=VALUE"),
             ("export hunter2", "NAME=VALUE"),
             ("KEY=\"hunter2", "does not end with it"),
-            ("KEY=\"hunter2\" B=\"c\"", "one variable in each line"),
+            ("KEY=\"hunter2\" B=\"c\"", "one variable per line"),
             ("KEY=\u{201c}hunter2\u{201d}", "typographic"),
             ("KEY=\"$(cat /hunter2)\"", "needs a shell"),
-            ("repo1-cipher-pass=hunter2 #3", "Until now it was a part of it"),
+            ("repo1-cipher-pass=hunter2 #3", "Until now it was treated as part of it"),
         ] {
             let message = parse(&format!("A=b\n\n{line}")).unwrap_err();
             assert!(

@@ -322,7 +322,7 @@ impl ScratchServer<'_> {
             ControlData::parse(&control).is_some_and(|control| control.state == ControlState::StoppedPrimary);
         if !is_shut_down {
             let reason = self.scratch.failure_reason();
-            return Err(format!("PostgreSQL has failed with the restored data: {reason}").into());
+            return Err(format!("PostgreSQL failed with the restored data: {reason}").into());
         }
         Ok(())
     }

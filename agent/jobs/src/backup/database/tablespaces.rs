@@ -99,7 +99,7 @@ impl StagedTablespaces {
     /// Pairs each link in a stopped data directory with the tablespace that it points to.
     fn resolve_links(&self, data: &Path) -> Result<Vec<(PathBuf, &Tablespace)>, String> {
         if !data.join(LINKS_FOLDER).symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
-            return Err(format!("the restored data lacks the directory {LINKS_FOLDER}"));
+            return Err(format!("the restored data is missing the directory {LINKS_FOLDER}"));
         }
 
         let mut resolved = Vec::new();
@@ -167,7 +167,7 @@ impl ScratchDatabase<'_> {
             return Ok(None);
         }
         Ok(Some(format!(
-            "The previous files of each tablespace are kept too, under its name with `before-restore-of`. The links in {LINKS_FOLDER} of the previous data lead to them."
+            "The previous files of each tablespace are kept too, under its name with `before-restore-of`. The links in {LINKS_FOLDER} of the previous data point to them."
         )))
     }
 }
@@ -187,7 +187,7 @@ impl LiveDatabase {
         let live = self.data_folder()?;
         if real_location.starts_with(live.canonicalize().unwrap_or(live)) {
             return Err(format!(
-                "the database has a tablespace in {location_text}, inside of its data directory. Restore it with --as DIR"
+                "the database has a tablespace in {location_text}, inside its data directory. Restore it with --as DIR"
             ));
         }
 

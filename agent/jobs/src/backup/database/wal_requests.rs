@@ -88,7 +88,7 @@ impl WalRequests {
             let answer: &[u8] = if is_found { b"yes\n" } else { b"no\n" };
             self.answers
                 .write_all(answer)
-                .map_err(|error| format!("PostgreSQL does not take its WAL: {error}"))?;
+                .map_err(|error| format!("cannot pass WAL to PostgreSQL: {error}"))?;
         }
         // This returns an error if the job has to stop.
         run.pause(Duration::ZERO)

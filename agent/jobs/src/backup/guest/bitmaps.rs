@@ -123,10 +123,10 @@ impl<'a> RunningGuest<'a> {
             disk.format == "qcow2" && version.is_none_or(|version| version != "0.10")
         };
         if let Some(disk) = self.disks.iter().find(|disk| !supports_bitmaps(disk)) {
-            return Some(format!("disk {} is not a qcow2 image of version 3", disk.target));
+            return Some(format!("disk {} is not a qcow2 version 3 image", disk.target));
         }
         let foreign = self.checkpoints.iter().find(|name| !name.starts_with(CHECKPOINT_PREFIX))?;
-        Some(format!("the guest has the checkpoint {foreign} of another program"))
+        Some(format!("the VM has checkpoint {foreign}, which belongs to another program"))
     }
 
     /// Returns the id of the backup that the mark on the first disk is named after.
@@ -219,5 +219,5 @@ pub(in crate::backup) fn run_monitor_command(
     let answer = run.query(&mut virsh_for(name, &["qemu-monitor-command", "--cmd", &command])?)?;
     let mut answer: Value = serde_json::from_str(&answer).unwrap_or_default();
     let returned = answer.get_mut("return").map(Value::take);
-    returned.ok_or_else(|| format!("QEMU has answered {answer} to {command}").into())
+    returned.ok_or_else(|| format!("QEMU replied {answer} to {command}").into())
 }

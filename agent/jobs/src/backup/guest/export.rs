@@ -36,7 +36,7 @@ impl<'a> DiskExport<'a> {
         let xml = run.query(&mut virsh_for(name, &["dumpxml"])?)?;
         let (disks, _) = backup_xml::disks_to_save(&xml, disk_path)?;
         if disks.is_empty() {
-            return Err(format!("{name} has no disk that it writes to. Remove its backup").into());
+            return Err(format!("{name} has no writable disk. Remove its backup").into());
         }
         let mut sizes = BTreeMap::new();
         for WritableDisk { target, .. } in &disks {
@@ -76,9 +76,7 @@ impl<'a> DiskExport<'a> {
             FreezeState::Unknown(error) => (false, Some(error)),
         };
         if let Some(error) = freeze_error {
-            eprintln!(
-                "the backup is like a disk after a power failure, because the freeze has failed: {error}"
-            );
+            eprintln!("the backup is only crash-consistent, because the file system freeze failed: {error}");
         }
 
         let begin_result = run.run_within(VIRSH_TIMEOUT, &mut begin, job_xml.as_bytes());
@@ -91,7 +89,7 @@ impl<'a> DiskExport<'a> {
         // `self`.
         let current = Self::read(self.guest_name, run)?;
         if current.disks != self.disks || current.disk_sizes != self.disk_sizes {
-            return Err("nothing was saved: the guest's disks have just changed".to_owned().into());
+            return Err("nothing was saved: the VM's disks have just changed".to_owned().into());
         }
         Ok(())
     }

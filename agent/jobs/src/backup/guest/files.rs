@@ -103,7 +103,7 @@ impl<'a> GuestFiles<'a> {
 
         let copy = Path::new("files").join(Path::new(path).file_name().unwrap_or_default());
         if !mounts::exists(&staging_folder.join(&copy)) {
-            return Err(format!("guestfish has not copied {path}").into());
+            return Err(format!("guestfish did not copy {path}").into());
         }
 
         let id = self.snapshot.short_id();
@@ -146,8 +146,8 @@ impl<'a> GuestFiles<'a> {
             .collect();
         match devices[..] {
             [device] => Ok(device.to_owned()),
-            [] => Err("libguestfs finds no file system in this backup. Restore the guest with --as DIR".to_owned().into()),
-            _ => Err(format!("libguestfs cannot tell how the guest mounts its file systems. Add --filesystem with one of {devices:?}").into()),
+            [] => Err("libguestfs found no file system in this backup. Restore the VM with --as DIR".to_owned().into()),
+            _ => Err(format!("libguestfs cannot tell how the VM mounts its file systems. Add --filesystem with one of {devices:?}").into()),
         }
     }
 
@@ -156,7 +156,8 @@ impl<'a> GuestFiles<'a> {
         // The disks are in a private mount, which an appliance started through libvirt could not see.
         command.env("LIBGUESTFS_BACKEND", "direct").env("LC_ALL", "C").args(["--ro", "--keys-from-stdin"]);
         let view = self.tool.open_view(&self.snapshot, self.run)?.ok_or_else(|| {
-            "only a virtual machine that restic has saved can be read in this way. Run `palisade restore` with --as DIR".to_owned()
+            "only a VM backed up with restic can be read this way. Run `palisade restore` with --as DIR"
+                .to_owned()
         })?;
         let error_slot = attach_disks(view, &mut command)?;
         let answer = self.run.capture_output(ProgramTimeLimit::SameAsRun, command.args(arguments))?;

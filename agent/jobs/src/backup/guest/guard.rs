@@ -177,7 +177,7 @@ impl<'a> GuestBackupGuard<'a> {
             // exists.
             if self.abort_reason.get().is_some() && self.socket.exists() {
                 end_backup(self.name)
-                    .unwrap_or_else(|error| eprintln!("the backup job cannot be ended: {error}"));
+                    .unwrap_or_else(|error| eprintln!("the backup job cannot be aborted: {error}"));
             }
         }
     }
@@ -206,7 +206,7 @@ impl<'a> GuestBackupGuard<'a> {
             return Err(JobFailure::new(
                 JobFailureCause::Unreachable,
                 format!(
-                    "the repository gave no answer within {} s, so the backup was ended. Check its mount",
+                    "the repository did not respond within {} s, so the backup was aborted. Check its mount",
                     REPOSITORY_TIMEOUT.as_secs()
                 ),
             ));
@@ -229,7 +229,7 @@ impl<'a> GuestBackupGuard<'a> {
                     if frozen_since.get_or_insert_with(Instant::now).elapsed() >= FREEZE_TIMEOUT =>
                 {
                     eprintln!(
-                        "the file systems of {} were frozen for {} s, and are thawed",
+                        "the file systems of {} were frozen for {} s, and have been thawed",
                         self.name,
                         FREEZE_TIMEOUT.as_secs()
                     );
@@ -305,7 +305,7 @@ fn check_free_space(folder: &ScratchFolder, scratch_bytes: u64) -> Result<(), Jo
     Err(JobFailure::new(
         JobFailureCause::Full,
         format!(
-            "no room in {} for the blocks that the guest overwrites during the backup: {} are free, and {} are needed. The backup was ended, so that the guest can go on writing. Free some space there",
+            "no room in {} for the blocks that the VM overwrites during the backup: {} are free, and {} are needed. The backup was aborted so that the VM can keep writing. Free some space there",
             folder.path_for_operator().display(),
             format_size(free),
             format_size(needed)

@@ -106,7 +106,7 @@ impl NbdAddress {
         if end == bytes {
             Ok(())
         } else {
-            Err(format!("nbdinfo has mapped {end} of {bytes} bytes of {name}").into())
+            Err(format!("nbdinfo mapped {end} of {bytes} bytes of {name}").into())
         }
     }
 }
@@ -134,7 +134,7 @@ impl NbdServer {
                     run.pause(POLL_INTERVAL)?
                 }
                 Err(error) => {
-                    return Err(format!("qemu-nbd has not opened {}: {error}", image.display()).into());
+                    return Err(format!("qemu-nbd did not open {}: {error}", image.display()).into());
                 }
             }
         }

@@ -72,7 +72,7 @@ impl ScratchFolder {
             let path = folder.join(format!("{prefix}{}", time::now_ms()));
             match create_folder(&path, run) {
                 Ok(()) => return Ok(Self { path, min_free_bytes: IMAGE_GROWTH_BYTES }),
-                Err(error) => eprintln!("{} cannot take the overwritten blocks: {error}", folder.display()),
+                Err(error) => eprintln!("{} cannot store the overwritten blocks: {error}", folder.display()),
             }
         }
         Ok(default)

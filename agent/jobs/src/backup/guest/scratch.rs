@@ -102,7 +102,7 @@ pub(crate) fn test_guest(
 
     let _daemon = PrivateLibvirt::start(&sandbox, &libvirt_folder, run)?;
     run.query(&mut sandbox.wrap_command(virsh(&["create"]).arg(&xml_file))?)
-        .map_err(|error| error.with_prefix("the restored virtual machine does not start"))?;
+        .map_err(|error| error.with_prefix("the restored VM does not start"))?;
     let variables = [
         ("PALISADE_GUEST", name.as_ref()),
         ("PALISADE_CONSOLE", console.as_os_str()),
@@ -111,18 +111,18 @@ pub(crate) fn test_guest(
     check.run(&sandbox, &variables, run)?;
 
     let in_sandbox = |arguments: &[&str]| run.query(&mut sandbox.wrap_command(&virsh(arguments))?);
-    let domain = DomainRef::find(&name, in_sandbox)?
-        .ok_or_else(|| "the restored virtual machine has stopped".to_owned())?;
+    let domain =
+        DomainRef::find(&name, in_sandbox)?.ok_or_else(|| "the restored VM has stopped".to_owned())?;
     let query_domain = |arguments: &[&str]| {
         let answer = in_sandbox(&domain.command_args(arguments));
-        answer.map_err(|error| error.with_prefix("the restored virtual machine has stopped"))
+        answer.map_err(|error| error.with_prefix("the restored VM has stopped"))
     };
 
     let started = Instant::now();
     loop {
         let state = query_domain(&["domstate", "--reason"])?;
         if DomainState::from_domstate(&state) != Some(DomainState::Active) {
-            return Err(format!("the restored virtual machine is {}", state.trim()).into());
+            return Err(format!("the restored VM is {}", state.trim()).into());
         }
         let Some(timeout) = check.boot_timeout() else { return Ok(()) };
         if has_guest_written_to_disk(&query_domain(&["domblkstat"])?)
@@ -132,7 +132,7 @@ pub(crate) fn test_guest(
         }
         if started.elapsed() > timeout {
             return Err(format!(
-                "the restored virtual machine has shown no sign of life within {}. It has not written to a disk, and no guest agent has started in it. If it boots, raise `boot_timeout` of `prove`, or add a `check`",
+                "the restored VM showed no sign of life within {}. It has not written to a disk, and no guest agent has started in it. If it does boot, raise `boot_timeout` in `prove`, or add a `check`",
                 format_duration(duration_ms(timeout))
             )
             .into());
@@ -170,7 +170,7 @@ fn prepare_sandbox(scratch: &Path, libvirt_folder: &Path) -> Result<Sandbox, Str
     let libraries = multiarch_folders.chain(["/usr/lib64", "/usr/lib", "/usr/local/lib"].map(PathBuf::from));
     let driver_path = libraries.map(|folder| folder.join(driver)).find(|file| file.exists());
     let driver_path = driver_path
-        .ok_or("libvirt's driver for QEMU is missing. Install the package libvirt-daemon-driver-qemu")?;
+        .ok_or("libvirt's QEMU driver is missing. Install the package libvirt-daemon-driver-qemu")?;
     create_folder(&libvirt_folder.join("drivers"))?;
     symlink(driver_path, libvirt_folder.join("drivers/libvirt_driver_qemu.so"))
         .map_err(with_path(libvirt_folder))?;
@@ -200,7 +200,9 @@ impl PrivateLibvirt {
         {
             if !daemon.is_running() || started.elapsed() > START_TIMEOUT {
                 let log_text = truncate_line(&fs::read_to_string(&log).unwrap_or_default(), LOG_BYTES_MAX);
-                return Err(format!("the libvirt of the restore test does not start: {log_text}").into());
+                return Err(
+                    format!("the libvirt instance for the restore test did not start: {log_text}").into()
+                );
             }
             run.pause(POLL_INTERVAL)?;
         }

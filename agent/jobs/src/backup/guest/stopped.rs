@@ -31,7 +31,7 @@ impl StoppedGuest {
         let (disks, _) = backup_xml::disks_to_save(&xml, disk_path)?;
         match disks.iter().find(|disk| disk.is_encrypted || disk.file.starts_with(NETWORK_DISK_FOLDER)) {
             Some(disk) => {
-                Err(format!("only the running guest can read disk {}. Start {name} first", disk.target))
+                Err(format!("only the running VM can read disk {}. Start {name} first", disk.target))
             }
             None => Ok(Self { xml, disks, state }),
         }

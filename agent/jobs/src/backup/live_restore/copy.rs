@@ -40,7 +40,7 @@ const SECONDS_TO_FILL_MIN: u64 = 5;
 /// The storage counts as full if the speed limit falls below this many bytes per second.
 const SPEED_MIN: u64 = 256 << 10;
 const COPYING_STEP: &str = "copying the disks";
-pub(super) const WAITING_FOR_GUEST_STEP: &str = "waiting until the virtual machine runs";
+pub(super) const WAITING_FOR_GUEST_STEP: &str = "waiting for the VM to start";
 
 /// The progress of the copy, which the job's main thread reports.
 #[derive(Default)]
@@ -224,7 +224,7 @@ impl<'a> DiskCopier<'a> {
         if !attached.has_backing {
             let target = &disk.target;
             return Err(format!(
-                "the guest runs without the backup below disk {target}. Remove the `backingStore` of that disk with `virsh edit`, and restore again"
+                "the VM is running without the backup as the backing image of disk {target}. Remove the `backingStore` of that disk with `virsh edit`, and restore again"
             )
             .into());
         }

@@ -167,12 +167,12 @@ impl LiveRestore {
         let reason = status.progress.map(|progress| format!("it is {}", progress.step)).or(status.failure);
         let reason =
             reason.unwrap_or_else(|| "it has not started. Check `systemctl status palisade-jobs`".to_owned());
-        Err(format!("the job {job} does not serve the backup: {reason}"))
+        Err(format!("the job {job} is not serving the backup: {reason}"))
     }
 
     pub(super) fn missing_settings_message(&self) -> String {
         format!(
-            "{} still needs backup {} in {}, which cluster.toml no longer has. Put it back. If that virtual machine was deleted, delete {}",
+            "{} still needs backup {} in {}, which is no longer in cluster.toml. Put it back. If that VM was deleted, delete {}",
             self.domain,
             self.backup,
             self.repository,
@@ -183,7 +183,7 @@ impl LiveRestore {
     /// Returns the warning for an operator who is about to replace the disks of this restore.
     pub(in crate::backup) fn describe_replacement(&self) -> String {
         format!(
-            "Warning: this ends the unfinished live restore of the backup of {}. Its disks are kept, but they lack whatever was not copied yet",
+            "Warning: this ends the unfinished live restore of the backup of {}. Its disks are kept, but they are missing the data that was not copied yet",
             time::format_utc_ms(self.snapshot_time_ms)
         )
     }

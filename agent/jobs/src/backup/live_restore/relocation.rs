@@ -74,7 +74,7 @@ fn wait_for_guest(record: &mut LiveRestore, disk: &LiveDisk) -> Result<CopyStep,
     if let Some(other_host) =
         workload.and_then(|workload| workload.running_host()).filter(|host| *host != status.host)
     {
-        abandon_move(record, disk, &format!("the guest has moved to {other_host}"))?;
+        abandon_move(record, disk, &format!("the VM has moved to {other_host}"))?;
     }
     Ok(CopyStep::Waiting(WAITING_FOR_GUEST_STEP))
 }
@@ -90,7 +90,7 @@ fn prepare_device_for_overwrite(
     let device = place.path.display();
     if devices::device_id(&place.path) != place.device_id {
         return Err(format!(
-            "{device} is missing, or is another disk than when the restore began. Connect that disk"
+            "{device} is missing, or is not the same disk as when the restore began. Connect that disk"
         ));
     }
     // After a reboot, the path of a device without an id may lead to another disk.
@@ -147,7 +147,7 @@ fn create_raw_file(record: &mut LiveRestore, disk: &LiveDisk, place: &FinalPlace
 
 fn virtual_size(overlay: &Path) -> Result<u64, JobError> {
     let bytes = read_image_info(overlay)?.get("virtual-size").and_then(Value::as_u64);
-    bytes.ok_or_else(|| format!("qemu-img does not tell the size of {}", overlay.display()).into())
+    bytes.ok_or_else(|| format!("qemu-img does not report the size of {}", overlay.display()).into())
 }
 
 fn abandon_move(record: &mut LiveRestore, disk: &LiveDisk, reason: &str) -> Result<(), String> {
@@ -226,6 +226,6 @@ mod tests {
         place.device_id = Some("naa.6001405aaaaaaaaa".to_owned());
         let error =
             prepare_device_for_overwrite(&mut record, &disk, &place, &CopyStatus::default()).unwrap_err();
-        assert!(error.contains("is another disk than when the restore began"), "{error}");
+        assert!(error.contains("is not the same disk as when the restore began"), "{error}");
     }
 }

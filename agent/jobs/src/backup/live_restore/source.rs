@@ -260,7 +260,7 @@ impl<'a> SourceKeeper<'a> {
             return Ok(());
         }
         let message = format!(
-            "waiting for a repair of the backup, or for `palisade restore {} --salvage`, which puts zeros in place of the damage: {reason}",
+            "waiting for the backup to be repaired, or for `palisade restore {} --salvage`, which replaces the damaged data with zeros: {reason}",
             record.backup
         );
         if found_at.elapsed() > RETRY_DAMAGE_AFTER {

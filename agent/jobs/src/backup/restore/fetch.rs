@@ -62,8 +62,10 @@ impl PlannedRestore<'_> {
             if path.set_aside_path.is_some() && !path.has_files() {
                 let target = path.target.display();
                 gaps.push(
-                    format!("the backup has no files of the file system {target}, so its present files stay")
-                        .into(),
+                    format!(
+                        "the backup has no files from the file system {target}, so its current files are kept"
+                    )
+                    .into(),
                 );
             }
         }

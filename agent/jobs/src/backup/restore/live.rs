@@ -40,9 +40,7 @@ impl PlannedRestore<'_> {
     pub(super) fn plan_live(&mut self, run: &JobRun<'_>) -> Result<(), JobError> {
         let stored_bytes = self.tool.stored_disk_bytes(&self.snapshot, run)?;
         let (Some(stored_bytes), Some(placement)) = (stored_bytes, &mut self.guest_placement) else {
-            return Err("--live needs the backup of a virtual machine by restic. Use --replace"
-                .to_owned()
-                .into());
+            return Err("--live needs a restic backup of a VM. Use --replace".to_owned().into());
         };
         if !BackupView::is_available() {
             return Err("--live needs fusermount. Install the package fuse3".to_owned().into());
@@ -81,7 +79,7 @@ impl PlannedRestore<'_> {
         }
         if stored_bytes > spare_bytes {
             self.remarks.push(format!(
-                "Warning: the disks may grow to {}, and their storage can spare {}. The copy waits when it is full",
+                "Warning: the disks may grow to {}, and their storage has {} available. The copy waits when it is full",
                 format_size(stored_bytes),
                 format_size(spare_bytes)
             ));
@@ -123,7 +121,7 @@ impl PlannedRestore<'_> {
         if self.guest_placement.is_some() && !self.is_whole {
             self.backup
                 .check_no_live_restore()
-                .map_err(|error| format!("{error}. Wait for it, or leave out --only"))?;
+                .map_err(|error| format!("{error}. Wait for it, or omit --only"))?;
         }
         let replaced = self.replaced_live_restores()?;
         self.remarks.extend(replaced.iter().map(LiveRestore::describe_replacement));

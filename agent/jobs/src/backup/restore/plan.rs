@@ -49,11 +49,9 @@ pub(super) fn plan_guest(
 
     let (Some(domain), Some(saved)) = (guest_domain(backup), tool.saved_guest(snapshot, run)?) else {
         if request.new_guest_folder.is_some() {
-            return Err(
-                "--to needs the backup of a virtual machine. To restore files to another place, use --as DIR"
-                    .to_owned()
-                    .into(),
-            );
+            return Err("--to needs a VM backup. To restore files to another place, use --as DIR"
+                .to_owned()
+                .into());
         }
         return Ok(plan);
     };
@@ -61,7 +59,7 @@ pub(super) fn plan_guest(
     let cluster = crate::load_config()?;
     let mut guests = cluster.hosts.iter().flat_map(|host| guests_of(&cluster, host.id));
     let guest = guests.find(|guest| guest.domain == domain);
-    let guest = guest.ok_or_else(|| format!("cluster.toml no longer has the guest {domain}"))?;
+    let guest = guest.ok_or_else(|| format!("the VM {domain} is no longer in cluster.toml"))?;
     let placement = GuestPlacement::plan(guest, &saved, request.only_path, request.new_guest_folder)?;
     if placement.state_folder().is_some() {
         plan.state = saved.state.map(|(_, bytes)| bytes);
@@ -106,7 +104,7 @@ impl PlannedRestore<'_> {
     pub(super) fn check_replacement(&mut self) -> Result<(), JobError> {
         if !self.snapshot.excludes.is_empty() && self.paths.iter().any(|path| path.set_aside_path.is_some()) {
             let patterns = self.snapshot.excludes.join(", ");
-            self.remarks.push(format!("What the backup excludes stays as it is now: {patterns}"));
+            self.remarks.push(format!("Files excluded from the backup are left unchanged: {patterns}"));
         }
         let Some(placement) = &self.guest_placement else { return Ok(()) };
         for disk in self.paths.iter().filter_map(|path| placement.disk(&path.backup_path)) {

@@ -318,7 +318,7 @@ impl FileExchange {
 
     fn not_mounted_message(&self) -> String {
         format!(
-            "a restore to {} cannot be taken back, because {1} is not mounted as it was. Mount it again. If the file system is lost, remove the directory {1}",
+            "a restore to {} cannot be rolled back, because {1} is not mounted as it was. Mount it again. If the file system is lost, remove the directory {1}",
             self.target.display(),
             self.mount_point.display()
         )

@@ -70,7 +70,7 @@ impl CommandTool<'_> {
 
         if candidates.iter().filter(|snapshot| snapshot.origin.is_none()).count() > 1 {
             return Err(format!(
-                "`{}` shows several new backups, and Palisade cannot tell which one it has made. Let it print the cluster of each backup, as /usr/share/doc/palisade/manual/reference/backups.md describes",
+                "`{}` shows several new backups, and Palisade cannot tell which one it made. Make the command print the cluster of each backup, as /usr/share/doc/palisade/manual/reference/backups.md describes",
                 self.programs.list.join(" ")
             ).into());
         }
@@ -79,7 +79,7 @@ impl CommandTool<'_> {
         let best = candidates.into_iter().max_by_key(|snapshot| (snapshot.origin.is_some(), snapshot.time));
         best.ok_or_else(|| {
             format!(
-                "`{}` has ended without an error, but `{}` shows no new backup",
+                "`{}` exited without an error, but `{}` shows no new backup",
                 self.programs.save.join(" "),
                 self.programs.list.join(" ")
             )
@@ -141,7 +141,7 @@ impl RepositoryTool for CommandTool<'_> {
                 continue;
             }
             let snapshot = self.parse_list_line(line).ok_or_else(|| {
-                format!("line {number} of `{}` cannot be read. Let it print lines such as `monday 2026-12-24T15:30:00Z 1048576`", self.programs.list.join(" "))
+                format!("line {number} of `{}` cannot be read. Make the command print lines such as `monday 2026-12-24T15:30:00Z 1048576`", self.programs.list.join(" "))
             })?;
             snapshots.push(snapshot);
         }

@@ -125,7 +125,7 @@ impl<'a> PgBackRest<'a> {
                 before.find_backup(&backup.label).is_none()
                     && backup.origin().as_ref() == Some(&self.backup.origin)
             })
-            .ok_or_else(|| "pgBackRest does not list the backup that it has made".to_owned())?;
+            .ok_or_else(|| "pgBackRest does not list the backup that it just made".to_owned())?;
         if new_backup.has_corrupt_pages() {
             let message = format!(
                 "the live data is corrupt: backup {} has pages with a wrong checksum. Run `pg_amcheck --all`, and restore an earlier backup if the other replica is corrupt too",
@@ -251,7 +251,7 @@ impl RepositoryTool for PgBackRest<'_> {
             let origin = after.find_backup(&snapshot.id).and_then(|backup| backup.origin());
             if origin.as_ref() != Some(&self.backup.origin) {
                 return Err(format!(
-                    "pgBackRest has not noted the cluster in backup {}. Run the command again",
+                    "pgBackRest did not record the cluster in backup {}. Run the command again",
                     snapshot.id
                 )
                 .into());

@@ -219,7 +219,7 @@ impl Restic<'_> {
         // For a repository without snapshots, restic prints either `null` or nothing.
         let json = if output.trim().is_empty() { "null" } else { &output };
         serde_json::from_str(json).map_err(|error| {
-            format!("the answer of `restic {}` cannot be read: {error}", arguments.join(" ")).into()
+            format!("the output of `restic {}` cannot be read: {error}", arguments.join(" ")).into()
         })
     }
 
@@ -263,7 +263,7 @@ impl Restic<'_> {
         // After a kill, restic's error output only describes the interrupted work, so it is not shown.
         if failure == ResticFailure::Killed {
             return format!(
-                "restic was killed before it had finished ({}). Check with `journalctl -k` whether this host ran out of memory, and try again",
+                "restic was killed before it finished ({}). Check with `journalctl -k` whether this host ran out of memory, and try again",
                 exit.status
             )
             .into();
@@ -272,7 +272,7 @@ impl Restic<'_> {
             && self.backup.fresh_cache_folder.is_none()
             && cache::remove_damaged_files(exit.started_at)
         {
-            return "restic's cache on this host was damaged, and is repaired now. Try again"
+            return "restic's cache on this host was damaged, and has been repaired. Try again"
                 .to_owned()
                 .into();
         }
@@ -313,11 +313,11 @@ impl Restic<'_> {
         {
             format!("Check the password in {password}")
         } else if failure == ResticFailure::NoSftpSession {
-            "Check that root on this host can log in there with `ssh` without a question, and that /root/.ssh/known_hosts has the server"
+            "Check that root on this host can log in there with `ssh` without a prompt, and that /root/.ssh/known_hosts has the server"
                 .to_owned()
         } else if failure == ResticFailure::Damaged {
             format!(
-                "First restore what you need, with `palisade restore {} --salvage`. Then repair {} as \"Troubleshooting\" in restic's manual describes: move the damaged files out and keep them, run `restic repair index` (before version 0.16: `restic rebuild-index`), make a backup, and `restic forget` the snapshots that still lack data",
+                "First restore what you need, with `palisade restore {} --salvage`. Then repair {} as \"Troubleshooting\" in restic's manual describes: move the damaged files out and keep them, run `restic repair index` (before version 0.16: `restic rebuild-index`), make a backup, and `restic forget` the snapshots that are still missing data",
                 self.backup.settings.name, self.repository.location
             )
         } else {
@@ -366,7 +366,7 @@ impl RepositoryTool for Restic<'_> {
         self.check_exit(&exit)?;
         match serde_json::from_str(&output) {
             Ok(RepositoryConfig { id }) => Ok(RepositoryIdentity::Id(id)),
-            Err(error) => Err(format!("the answer of `restic cat config` cannot be read: {error}").into()),
+            Err(error) => Err(format!("the output of `restic cat config` cannot be read: {error}").into()),
         }
     }
 

@@ -50,14 +50,14 @@ pub(super) fn run(
                     }
                     let detail = output_line.map(|line| format!(": {line}")).unwrap_or_default();
                     return Err(format!(
-                        "the update has failed{detail}. See `journalctl -u palisade-update` on that host"
+                        "the update failed{detail}. See `journalctl -u palisade-update` on that host"
                     )
                     .into());
                 }
             }
             _ if started_at.elapsed() > limit => {
                 let minutes = limit.as_secs().div_ceil(60);
-                return Err(format!("the update has not ended within {minutes} min, and goes on. See `journalctl -u palisade-update` on that host").into());
+                return Err(format!("the update did not finish within {minutes} min, and is still running. See `journalctl -u palisade-update` on that host").into());
             }
             _ => {}
         }

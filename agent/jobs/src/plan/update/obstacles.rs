@@ -39,7 +39,7 @@ pub(super) fn cluster_obstacles(host: &str, members: &[Status], phase: UpdatePha
     match members.iter().find(|member| member.host == host).and_then(|member| member.host_named(host)) {
         None => obstacles.push(UpdateObstacle::TransientFault(format!("{host} is not a member"))),
         Some(host_status) if host_status.drained && phase == UpdatePhase::BeforeDrain => obstacles.push(UpdateObstacle::NeedsOperator(format!(
-            "{host} is drained, and the update would end that drain. If that is right, run `palisade host undrain {host}`"
+            "{host} is drained, and the update would end that drain. If that is intended, run `palisade host undrain {host}`"
         ))),
         Some(_) => {}
     }
@@ -57,7 +57,8 @@ pub(super) fn cluster_obstacles(host: &str, members: &[Status], phase: UpdatePha
                     "{name} has failed on {member} within the last 10 min: {reason}"
                 )));
             } else if workload.check.as_ref().is_some_and(|check| check.state != CheckState::Answers) {
-                obstacles.push(UpdateObstacle::TransientFault(format!("{name} does not answer on {member}")));
+                obstacles
+                    .push(UpdateObstacle::TransientFault(format!("{name} is not responding on {member}")));
             }
         }
     }
@@ -70,7 +71,7 @@ pub(super) fn host_obstacles(cluster: &Cluster, status: &Status) -> Vec<UpdateOb
     let mut obstacles: Vec<UpdateObstacle> = status
         .not_armed_reasons
         .iter()
-        .map(|reason| UpdateObstacle::TransientFault(format!("{host} is not armed: {reason}")))
+        .map(|reason| UpdateObstacle::TransientFault(format!("{host} is not ready: {reason}")))
         .collect();
 
     let host_id = cluster.host_named(host).map(|host| host.id);

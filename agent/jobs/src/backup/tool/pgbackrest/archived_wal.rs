@@ -218,7 +218,7 @@ impl PgBackRest<'_> {
         // Without a target time, the restore goes ahead, and reports that the archive has later data.
         let Some(point_in_time) = point_in_time else { return Ok(None) };
         Err(format!(
-            "no backup leads to the data of {}, because a restore has given up the data of all earlier backups. Write another time. `palisade backup list {}` shows the backups",
+            "no backup can be recovered to {}, because a restore abandoned the timelines of all earlier backups. Choose another time. Run `palisade backup list {}` to see the backups",
             time::format_utc(point_in_time),
             self.backup.settings.name
         )
@@ -232,6 +232,6 @@ impl PgBackRest<'_> {
     ) -> Result<BTreeMap<String, RepositoryEntry>, JobError> {
         let output = self.query(&mut self.command(&["repo-ls", "--output=json", folder])?, run)?;
         serde_json::from_str(&output)
-            .map_err(|error| format!("the answer of `pgbackrest repo-ls` cannot be read: {error}").into())
+            .map_err(|error| format!("the output of `pgbackrest repo-ls` cannot be read: {error}").into())
     }
 }

@@ -135,7 +135,7 @@ impl PgBackRest<'_> {
                 return Err(JobError::failed(
                     JobFailureCause::Corrupt,
                     format!(
-                        "the repository is damaged: backup {} cannot be restored without segment {segment} of the WAL, which is missing. {}",
+                        "the repository is damaged: backup {} cannot be restored without WAL segment {segment}, which is missing. {}",
                         backup.label,
                         self.damage_hint()?
                     ),

@@ -45,7 +45,7 @@ impl PgBackRest<'_> {
         let after = self.info(run)?;
         if let Some(remaining) = after.backup.iter().find(|backup| is_outdated(&backup.label)) {
             return Err(format!(
-                "pgBackRest has not deleted backup {}. Run `pgbackrest verify`",
+                "pgBackRest did not delete backup {}. Run `pgbackrest verify`",
                 remaining.label
             )
             .into());

@@ -113,10 +113,10 @@ impl PgBackRest<'_> {
     pub(super) fn job_failure(&self, failure: PgBackRestFailure, message: String) -> JobFailure {
         match failure {
             PgBackRestFailure::TooOld => format!("{message}. {}", self.too_old_message()).into(),
-            PgBackRestFailure::NotArchived => format!(
-                "{message}. PostgreSQL does not archive its WAL. Its log in /var/log/postgresql says why"
-            )
-            .into(),
+            PgBackRestFailure::NotArchived => {
+                format!("{message}. PostgreSQL is not archiving its WAL. See its log in /var/log/postgresql")
+                    .into()
+            }
             PgBackRestFailure::Checksum => JobFailure::new(JobFailureCause::Corrupt, message),
             PgBackRestFailure::Unreachable => JobFailure::new(JobFailureCause::Unreachable, message),
             PgBackRestFailure::Locked => JobFailure::new(JobFailureCause::Locked, message),

@@ -145,9 +145,8 @@ impl PgBackRest<'_> {
     ) -> Result<Option<StanzaInfo>, JobError> {
         let output = self.query(self.command(&["info", "--output=json"])?.args(options), run)?;
         let stanzas: Vec<StanzaInfo> = serde_json::from_str(&output)
-            .map_err(|error| format!("the answer of `pgbackrest info` cannot be read: {error}"))?;
-        let info =
-            stanzas.into_iter().next().ok_or_else(|| "`pgbackrest info` has listed nothing".to_owned())?;
+            .map_err(|error| format!("the output of `pgbackrest info` cannot be read: {error}"))?;
+        let info = stanzas.into_iter().next().ok_or_else(|| "`pgbackrest info` listed nothing".to_owned())?;
 
         let InfoStatus { code, message } =
             info.repo.first().map_or(&info.status, |repository| &repository.status);

@@ -139,7 +139,7 @@ impl PgBackRest<'_> {
         let query = "select system_identifier, pg_walfile_name(pg_current_wal_lsn()), pg_current_wal_lsn(), bytes_per_wal_segment from pg_control_system(), pg_control_init()";
         let row = self.database.query(query, run)?;
         let (system_identifier, WalPoint { timeline, position }, segment_size) = LiveWal::parse_row(&row)
-            .ok_or_else(|| format!("PostgreSQL has returned {row:?} instead of the end of its WAL"))?;
+            .ok_or_else(|| format!("PostgreSQL returned {row:?} instead of the end of its WAL"))?;
 
         let mut timelines = Timelines::default();
         let history_file = self.database.data_folder()?.join(format!("pg_wal/{timeline:08X}.history"));
@@ -172,7 +172,7 @@ impl PgBackRest<'_> {
             if started_at.elapsed() > ARCHIVE_TIMEOUT
                 || self.database.query(FAILED_COUNT_QUERY, run)? != failures_before
             {
-                return Err("PostgreSQL does not archive its WAL. Its log in /var/log/postgresql says why"
+                return Err("PostgreSQL is not archiving its WAL. See its log in /var/log/postgresql"
                     .to_owned()
                     .into());
             }
@@ -224,14 +224,14 @@ impl PgBackRest<'_> {
 
     fn stray_timeline_message(&self, timeline: u32) -> String {
         format!(
-            "another copy of the database has archived timeline {timeline} in the repository {}, so a restore can return the data of that copy. Stop that copy, delete the files and folders that begin with {timeline:08X} in archive/{1}, and run `palisade backup run {1}`",
+            "another copy of the database has archived timeline {timeline} in the repository {}, so a restore can return the data of that copy. Stop that copy, delete the files and directories that begin with {timeline:08X} in archive/{1}, and run `palisade backup run {1}`",
             self.repository.location, self.backup.settings.name
         )
     }
 
     pub(super) fn gap_message(&self, segment: &str) -> String {
         format!(
-            "the WAL in the repository {} has a gap at segment {segment}, so later writes cannot be restored from there. The next backup ends the gap. Run `palisade backup run {}`",
+            "the WAL in the repository {} has a gap at segment {segment}, so later writes cannot be restored from there. The next backup closes the gap. Run `palisade backup run {}`",
             self.repository.location, self.backup.settings.name
         )
     }

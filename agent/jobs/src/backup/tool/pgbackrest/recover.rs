@@ -45,7 +45,7 @@ impl PgBackRest<'_> {
         if let Some(target_time) = fetch.point_in_time.filter(|target_time| *target_time > SystemTime::now())
         {
             return Err(format!(
-                "{} is in the future. Write an earlier time, or leave out --at",
+                "{} is in the future. Specify an earlier time, or omit --at",
                 time::format_utc(target_time)
             )
             .into());
@@ -141,7 +141,7 @@ impl PgBackRest<'_> {
         let label = &backup.label;
         let data_folder = fetch.staged_path();
         let (start, end) = backup.wal_start().zip(backup.wal_end()).ok_or_else(|| {
-            format!("backup {label} was made of a stopped server. Restore it with `pgbackrest restore`")
+            format!("backup {label} was taken from a stopped server. Restore it with `pgbackrest restore`")
         })?;
         let mut archive = ArchivedWal::list(self, info, backup.database.id, run)?.with_timelines(run)?;
         archive.list_from(start.position, run)?;
@@ -184,7 +184,7 @@ impl PgBackRest<'_> {
 
         let reached_time = last_commit_time(&replay, fetch)?.unwrap_or(fetch.snapshot.time);
         let position = parse_position(&replay.position)
-            .ok_or_else(|| format!("PostgreSQL has returned {:?} instead of a position", replay.position))?;
+            .ok_or_else(|| format!("PostgreSQL returned {:?} instead of a position", replay.position))?;
         if replay.reached_target
             && let Some(target_time) = fetch.point_in_time
         {
@@ -205,7 +205,7 @@ impl PgBackRest<'_> {
             ).into()
         } else if supplier.history != requested_history {
             format!(
-                "the restored data ends at {until}. The archive has later data, to which backup {label} does not lead, because a restore has given up its data"
+                "the restored data ends at {until}. The archive has later data, which backup {label} cannot reach, because a restore abandoned its timeline"
             ).into()
         } else {
             return Ok(ReplayOutcome { reached_time, gap_reason: None });
@@ -345,7 +345,7 @@ impl RecoveryTarget {
             Self::Time(target_time) => {
                 let target_time = time::format_utc(target_time);
                 Err(format!(
-                    "backup {label} does not lead to the data of {target_time}, because a restore has given up its data before that time. Choose another backup"
+                    "backup {label} cannot be recovered to {target_time}, because a restore abandoned its timeline before that time. Choose another backup"
                 ))
             }
         }
@@ -365,7 +365,7 @@ fn check_backup_has_wal(
         archive.first_missing_segment(&history, start.position, end.position.saturating_sub(1))
     {
         let message = format!(
-            "the repository is damaged: backup {label} cannot be restored without segment {segment} of the WAL, which is missing. Choose another backup"
+            "the repository is damaged: backup {label} cannot be restored without WAL segment {segment}, which is missing. Choose another backup"
         );
         return Err(JobError::failed(JobFailureCause::Corrupt, message));
     }
@@ -386,7 +386,7 @@ fn last_commit_time(
         let committed = time::format_utc(committed);
         let target_time = time::format_utc(target_time);
         return Err(format!(
-            "PostgreSQL has read the WAL until {committed} instead of {target_time}. Run the command again"
+            "PostgreSQL replayed the WAL up to {committed} instead of {target_time}. Run the command again"
         ));
     }
     Ok(committed)
@@ -406,7 +406,7 @@ fn describe_gap(
     });
     let hint = match next_backup {
         Some(backup) => format!(
-            "The next moment that can be restored is {}",
+            "The next point in time that can be restored is {}",
             time::format_utc_ms(backup.timestamp.stop.saturating_mul(1000))
         ),
         None => "Make a new backup".to_owned(),

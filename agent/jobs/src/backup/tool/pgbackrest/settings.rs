@@ -189,12 +189,10 @@ fn parse_option_name(name: &str) -> Result<String, String> {
     });
     match option {
         Some(option) if option.starts_with("host") => Err(format!(
-            "`{name}` is not possible, because only the repository's host could then make the backups. Use a shared directory or object storage"
+            "`{name}` is not supported, because only the repository's host could then make the backups. Use a shared directory or object storage"
         )),
         Some(option) => Ok(option.to_owned()),
-        None => {
-            Err("the file may only have options of the repository, such as `repo1-s3-key=...`".to_owned())
-        }
+        None => Err("the file may contain only repository options, such as `repo1-s3-key=...`".to_owned()),
     }
 }
 
@@ -233,6 +231,6 @@ mod tests {
                 .unwrap_err()
                 .contains("only the repository's host could then make the backups")
         );
-        assert!(parse_option_name("pg1-path").unwrap_err().contains("only have options of the repository"));
+        assert!(parse_option_name("pg1-path").unwrap_err().contains("contain only repository options"));
     }
 }

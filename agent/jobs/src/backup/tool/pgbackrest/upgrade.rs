@@ -53,7 +53,9 @@ impl PgBackRest<'_> {
 
         let live = self.read_live_wal(run)?;
         if self.info(run)?.db.last().is_none_or(|database| database.identifier != live.system_identifier) {
-            return Err("after `stanza-upgrade`, pgBackRest still names another database".to_owned().into());
+            return Err("after `stanza-upgrade`, pgBackRest still refers to a different database"
+                .to_owned()
+                .into());
         }
         Ok(())
     }

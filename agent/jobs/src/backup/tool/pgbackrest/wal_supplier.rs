@@ -163,9 +163,7 @@ impl WalSupplier<'_> {
         }
 
         let message = format!(
-            "the restored data can lack writes from before the wanted time. It ends before a transaction that is dated {}, but was \
-                 archived by {}, so the clock of the database's host was ahead of the repository's. If only the repository's \
-                 clock is wrong, nothing is missing. Check the data. A restore with --as and without --at has all writes, also the later ones",
+            "the restored data may be missing writes from before the requested time. It ends before a transaction that is dated {}, but was archived by {}, so the clock of the database's host was ahead of the repository's. If only the repository's clock is wrong, nothing is missing. Check the data. A restore with --as and without --at includes all writes, even the later ones",
             time::format_utc(commit_time),
             time::format_utc_ms(archived_at_s.saturating_mul(1000))
         );
@@ -185,12 +183,15 @@ impl WalSupplier<'_> {
 
         let message = match self.archive.first_missing_segment(&self.history, position, last_segment_start) {
             Some(name) => format!(
-                "the archive lacks segment {name}, which was deleted with an old backup or has never reached this repository"
+                "the archive is missing segment {name}, which was deleted with an old backup or never reached this repository"
             ),
             None => {
                 let segment_size = self.archive.segment_size;
                 let segment = self.history.segment(position, segment_size);
-                format!("PostgreSQL cannot read on in segment {}", segment_size.segment_name(segment))
+                format!(
+                    "PostgreSQL cannot read any further in segment {}",
+                    segment_size.segment_name(segment)
+                )
             }
         };
         Some(message.into())

@@ -60,7 +60,7 @@ impl Restic<'_> {
             if exit.stderr_lines.iter().any(|line| line.contains("(403)") || line.contains("403 Forbidden")) {
                 let server_command = self.server_command();
                 return Err(format!(
-                    "the server lets no host delete a backup. Add `append_only = true` to the repository, and let the server run this command every day: {server_command}"
+                    "the server does not allow hosts to delete backups. Add `append_only = true` to the repository, and run this command on the server every day: {server_command}"
                 ).into());
             }
             self.check_exit(&exit)?;
@@ -86,7 +86,10 @@ impl Restic<'_> {
         }
 
         let server_command = self.server_command();
-        Err(format!("the server still has {overdue_count} of them. Let it run this command every day: {server_command}").into())
+        Err(format!(
+            "the server still has {overdue_count} of them. Run this command there every day: {server_command}"
+        )
+        .into())
     }
 
     /// Returns the [`server_prune_command`], or an empty string if no retention is configured.
@@ -118,7 +121,7 @@ impl Restic<'_> {
             arguments.push(format!("--add={EXPIRES_TAG}"));
             arguments.extend(snapshots.iter().map(|snapshot| snapshot.short_id().to_owned()));
             return Err(format!(
-                "the server lets no host change a backup. Run this command there: restic --repo DIRECTORY --password-file FILE tag {}",
+                "the server does not allow hosts to change backups. Run this command there: restic --repo DIRECTORY --password-file FILE tag {}",
                 palisade_client::format_command(&arguments)
             ).into());
         }
@@ -183,7 +186,7 @@ pub(crate) fn server_prune_command(backup: &LocalBackup, keep: &Retention) -> St
 /// Explains to the operator how to pin or unpin a snapshot on an append-only server.
 pub(crate) fn server_pin_hint(snapshot: &BackupSnapshot, should_pin: bool) -> String {
     format!(
-        "the server of {} lets no host change a backup. Run this command there: restic --repo DIRECTORY --password-file FILE tag --{} {PINNED_MARK} {}",
+        "the server of {} does not allow hosts to change backups. Run this command there: restic --repo DIRECTORY --password-file FILE tag --{} {PINNED_MARK} {}",
         snapshot.repository,
         if should_pin { "add" } else { "remove" },
         snapshot.short_id()

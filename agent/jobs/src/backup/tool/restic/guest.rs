@@ -208,7 +208,8 @@ impl<'a> ResticGuest<'a> {
             if offset % SPACE_CHECK_INTERVAL_BYTES == 0 { run.pause(Duration::ZERO) } else { Ok(()) }
         })?;
         if !mounted.is_running() {
-            let message = "restic has ended in the middle of its work, so it may have been killed for lack of memory. Try again";
+            let message =
+                "restic exited unexpectedly, so it may have been killed for lack of memory. Try again";
             return Err(message.to_owned().into());
         }
         if missing.is_empty() {
@@ -230,7 +231,9 @@ impl<'a> ResticGuest<'a> {
 
 fn damaged_disk_error(disk: &SavedDisk, damage: JobFailure) -> JobError {
     let path = disk.path.display();
-    damage.map_message(|error| format!("{path}: {error}. With --only, another disk is restored alone")).into()
+    damage
+        .map_message(|error| format!("{path}: {error}. Use --only to restore another disk by itself"))
+        .into()
 }
 
 impl RepositoryTool for ResticGuest<'_> {
@@ -420,9 +423,9 @@ impl RepositoryTool for ResticGuest<'_> {
         let xml = backup_xml::xml_for_second_guest(&manifest.domain_xml, &name, &disks)?;
         let state_folder = path_below(folder, &manifest.state_folder);
         palisade_guests::backup::define_clone(&name, &xml, &header.guest_state, &state_folder)
-            .map_err(|error| format!("the second guest {name} cannot be defined: {error}"))?;
+            .map_err(|error| format!("the second VM {name} cannot be defined: {error}"))?;
         Ok(Some(format!(
-            "The guest {name} has these disks, and no network. To start it, run `virsh start {name}`"
+            "The VM {name} has these disks, and no network. To start it, run `virsh start {name}`"
         )))
     }
 

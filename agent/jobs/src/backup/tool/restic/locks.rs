@@ -277,7 +277,7 @@ impl Restic<'_> {
                     return Err(JobError::failed(
                         JobFailureCause::Locked,
                         format!(
-                            "the repository is locked by process {pid} on {hostname} (last seen at {time}). Let that program end. If it no longer runs, the lock ends after 30 min"
+                            "the repository is locked by process {pid} on {hostname} (last seen at {time}). Wait for that program to finish. If it is no longer running, the lock expires after 30 min"
                         ),
                     ));
                 }
@@ -293,7 +293,7 @@ impl Restic<'_> {
         let ids = self.query(&["list", "locks", "--quiet"], run)?;
         if ids.lines().count() > MAX_LOCKS {
             let message = format!(
-                "the repository has more than {MAX_LOCKS} locks. Run `restic unlock` while no host makes a backup"
+                "the repository has more than {MAX_LOCKS} locks. Run `restic unlock` while no backup is running"
             );
             return Err(JobError::failed(JobFailureCause::Locked, message));
         }

@@ -149,7 +149,7 @@ impl Restic<'_> {
         read: impl FnOnce(BufReader<PipeReader>) -> Result<T, String> + Send,
     ) -> Result<(JobProgramExit, Result<T, String>), JobError> {
         let (reader, writer) =
-            io::pipe().map_err(|error| format!("cannot make a pipe for restic: {error}"))?;
+            io::pipe().map_err(|error| format!("cannot create a pipe for restic: {error}"))?;
         let writer_fd = writer.as_raw_fd();
         let redirect_stdout = move || {
             // SAFETY: `writer` stays open until the program has ended.

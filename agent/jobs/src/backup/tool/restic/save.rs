@@ -75,7 +75,7 @@ pub(super) struct BackupSummary {
 
 impl BackupSummary {
     pub(super) fn require(summary: Option<Self>) -> Result<Self, String> {
-        summary.ok_or_else(|| "restic has not said which snapshot it has made".to_owned())
+        summary.ok_or_else(|| "restic did not report which snapshot it made".to_owned())
     }
 }
 

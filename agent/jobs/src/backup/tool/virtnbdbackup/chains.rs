@@ -217,7 +217,10 @@ impl ChainRepository<'_> {
         if self.origin(chain).is_some_and(|origin| origin.cluster == self.local_origin.cluster) {
             Ok(OwnChain(folder))
         } else {
-            Err(format!("{} does not name this cluster, so it was not deleted", folder.display()))
+            Err(format!(
+                "{} is not marked as belonging to this cluster, so it was not deleted",
+                folder.display()
+            ))
         }
     }
 

@@ -94,7 +94,7 @@ impl VirtNbdBackup<'_> {
                 .map_err(with_path(&path))?;
             if let Err(damage) = intact.check(&manifest, &folder, name, run)? {
                 first.forget_intact_files();
-                let context = format!("the copy of {} has failed", source_folder.join(name).display());
+                let context = format!("copying {} failed", source_folder.join(name).display());
                 return Err(damage.with_prefix(&context).into());
             }
         }

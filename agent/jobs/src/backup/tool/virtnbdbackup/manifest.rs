@@ -64,7 +64,7 @@ impl BackupManifest {
         let text = fs::read(path).map_err(|error| damage_failure(path, &error.to_string()))?;
         GUEST_REPOSITORY.check_version(&text).map_err(|error| format!("{}: {error}", path.display()))?;
         let manifest = serde_json::from_slice(&text).ok().filter(Self::is_valid);
-        manifest.ok_or_else(|| damage_failure(path, "it is not the note of a backup"))
+        manifest.ok_or_else(|| damage_failure(path, "it is not a backup manifest"))
     }
 
     fn is_valid(&self) -> bool {
@@ -155,7 +155,7 @@ impl BackupManifest {
                 Err(damage_failure(&folder.join(name), "its checksum has changed"))
             }
             None if !self.checksums.is_empty() => {
-                Err(damage_failure(&folder.join(name), "the note of the backup does not name it"))
+                Err(damage_failure(&folder.join(name), "the backup manifest does not list it"))
             }
             Some(_) | None => Ok(()),
         }

@@ -45,7 +45,7 @@ impl PendingBackup {
         let xml = fs::read_to_string(&path).map_err(with_path(&path))?;
         if backup_xml::file_disks_to_save(&xml)?.0 != guest.disks {
             return Err(format!(
-                "the backup is incomplete: {} names other disks than the guest has",
+                "the backup is incomplete: {} does not list the same disks as the VM has",
                 path.display()
             )
             .into());
@@ -100,10 +100,9 @@ impl PendingBackup {
         let lacks_changes =
             self.changed_bytes.get(target).is_some_and(|changed| reader.data_bytes < *changed);
         if reader.disk_bytes != disk_bytes || lacks_changes {
-            return Err(format!(
-                "the backup is incomplete: virtnbdbackup has saved only a part of disk {target}"
-            )
-            .into());
+            return Err(
+                format!("the backup is incomplete: virtnbdbackup saved only part of disk {target}").into()
+            );
         }
 
         let mut on_chunk = integrity::progress_callback(&path, run);

@@ -96,9 +96,11 @@ impl VirtNbdBackup<'_> {
 
         let guest_after = RunningGuest::read(self.domain, run)?;
         if !guest_after.has_same_process_and_disks(&guest) {
-            return Err("the backup is incomplete: the guest has restarted or got other disks meanwhile"
-                .to_owned()
-                .into());
+            return Err(
+                "the backup is incomplete: the VM was restarted or its disks changed during the backup"
+                    .to_owned()
+                    .into(),
+            );
         }
         if let Some(number) = pending.checkpoint_number {
             guest_after.mark_backup(&id, number, run)?;
@@ -148,8 +150,7 @@ impl VirtNbdBackup<'_> {
         if let Some(obstacle) = guest.checkpoint_obstacle() {
             return Err(obstacle);
         }
-        let id =
-            guest.marked_backup_id().ok_or("no backup has succeeded since the guest has opened its disks")?;
+        let id = guest.marked_backup_id().ok_or("no backup has succeeded since the VM opened its disks")?;
         let chains = self.chains();
         let is_last_of_own_chain = |(chain, number): &(&str, u32)| {
             chains.is_own(chain)
@@ -157,7 +158,7 @@ impl VirtNbdBackup<'_> {
         };
         let (chain, number) = chains::split_backup_id(id)
             .filter(is_last_of_own_chain)
-            .ok_or_else(|| format!("the repository lacks the last backup {id}"))?;
+            .ok_or_else(|| format!("the repository is missing the last backup {id}"))?;
 
         let chain_snapshots: Vec<_> =
             earlier.iter().filter(|snapshot| snapshot.chain.as_deref() == Some(chain)).cloned().collect();
@@ -176,7 +177,7 @@ impl VirtNbdBackup<'_> {
         }
         let changed_bytes = guest
             .changed_bytes_since(id, number)
-            .ok_or("another program has changed the guest's checkpoints or bitmaps")?;
+            .ok_or("another program has changed the VM's checkpoints or bitmaps")?;
 
         let folder = chains.folder(chain);
         let has_expected_checkpoints =

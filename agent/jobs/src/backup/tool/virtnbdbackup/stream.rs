@@ -140,7 +140,10 @@ impl<'a> LayerReader<'a> {
             .into());
         }
         if !header.matches(layer) {
-            return Err(damage_failure(path, "its header names another disk, or another place in the chain"));
+            return Err(damage_failure(
+                path,
+                "its header refers to a different disk or position in the chain",
+            ));
         }
         Ok(Self { is_raw: false, disk_bytes: header.virtual_size, data_bytes: header.data_size, ..reader })
     }
@@ -157,7 +160,7 @@ impl<'a> LayerReader<'a> {
             self.read_frames(&mut buffer, on_extent)?;
         }
         if self.file.read(&mut [0]).map_err(|error| damage_failure(self.path, &error.to_string()))? > 0 {
-            return Err(damage_failure(self.path, "it goes on behind its end").into());
+            return Err(damage_failure(self.path, "it has data after its end marker").into());
         }
         let sha256 = hex::encode(self.hash.finalize());
         Ok(FileChecksum { bytes: self.bytes_read, sha256 })

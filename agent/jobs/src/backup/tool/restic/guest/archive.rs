@@ -118,7 +118,7 @@ impl GuestManifest {
     pub(super) fn disks(&self) -> Result<Vec<WritableDisk>, String> {
         let (disks, _) = backup_xml::disks_to_save(&self.domain_xml, |target, _| {
             let saved = self.disks.iter().find(|disk| disk.target == target);
-            saved.map(|disk| disk.path.clone()).ok_or_else(|| format!("the backup lacks disk {target}"))
+            saved.map(|disk| disk.path.clone()).ok_or_else(|| format!("the backup is missing disk {target}"))
         })?;
         Ok(disks)
     }
@@ -262,7 +262,7 @@ fn find_entry<'a, R: Read>(
 }
 
 fn damage_message(error: io::Error) -> String {
-    format!("the backup is cut short or damaged: {error}. Restore another backup")
+    format!("the backup is truncated or damaged: {error}. Restore another backup")
 }
 
 #[cfg(test)]

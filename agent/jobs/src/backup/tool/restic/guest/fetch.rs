@@ -46,7 +46,7 @@ pub(super) fn fetch_pieces(
     let write = move |piece: &Range<u64>, data: &[u8], offset_in_piece: u64| {
         let offset = piece.start.saturating_add(offset_in_piece);
         if offset.saturating_add(data.len() as u64) > piece.end {
-            return Err(format!("the piece at byte {} of the backup is too long", piece.start));
+            return Err(format!("the chunk at byte {} of the backup is too long", piece.start));
         }
         on_data(offset, data)?;
         let mut received = lock(&received_in_callback);

@@ -84,7 +84,7 @@ impl MountedSnapshot {
 
         while !Path::new(&ids_folder).exists() {
             if !mounted.is_running() {
-                let message = "`restic mount` has failed. It needs a sound index, and the package fuse3";
+                let message = "`restic mount` failed. It needs an intact index and the package fuse3";
                 return Err(message.to_owned().into());
             }
             run.pause(POLL_INTERVAL)?;

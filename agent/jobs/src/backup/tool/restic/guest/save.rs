@@ -181,7 +181,7 @@ impl GuestBackup<'_> {
         })?;
 
         let connection =
-            address.connect().map_err(|error| format!("QEMU does not serve disk {target}: {error}"))?;
+            address.connect().map_err(|error| format!("QEMU is not serving disk {target}: {error}"))?;
         if connection.disk_bytes != bytes {
             return Err(format!(
                 "QEMU serves {} of the {bytes} bytes of disk {target}",
@@ -284,7 +284,7 @@ impl GuestBackup<'_> {
         let id = summary.snapshot_id;
         let read_bytes = tree.record_read_pieces(&mut self.baseline);
         let Some(disk_bytes) = self.non_zero_bytes_by_path() else {
-            return Err(restic.mark_incomplete(&id, "restic has not read all changed data"));
+            return Err(restic.mark_incomplete(&id, "restic did not read all changed data"));
         };
 
         let snapshot = BackupSnapshot::new(id.clone(), SystemTime::now(), Vec::new(), restic.repository);
@@ -339,7 +339,7 @@ impl GuestBackup<'_> {
         };
 
         let message = format!(
-            "disk {target} has changes that QEMU has not noted, so the backups of {} since the last full read may lack them. Check that no other program writes to this disk",
+            "disk {target} has changes that QEMU did not track, so the backups of {} since the last full read may be missing them. Check that no other program writes to this disk",
             self.restic.backup.settings.name
         );
         if !self.baseline.needs_full_read() {

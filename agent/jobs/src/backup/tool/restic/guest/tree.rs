@@ -77,7 +77,7 @@ impl VirtualGuestTree {
         let read = move |content: &FileContent, buffer: &mut [u8], offset: u64| match content {
             FileContent::Header(bytes) => {
                 let range = offset as usize..offset as usize + buffer.len();
-                buffer.copy_from_slice(bytes.get(range).ok_or("the head is too short")?);
+                buffer.copy_from_slice(bytes.get(range).ok_or("the header is too short")?);
                 Ok(())
             }
             FileContent::Piece(key) => reader.read(key, buffer, offset),

@@ -100,7 +100,7 @@ impl BackupView {
             let mut data = vec![0; (end - start) as usize];
             io::copy(&mut output.by_ref().take(skipped_bytes), &mut io::sink())
                 .and_then(|_| output.read_exact(&mut data))
-                .map_err(|error| format!("restic has not delivered all data: {error}"))?;
+                .map_err(|error| format!("restic did not deliver all data: {error}"))?;
             Ok(data)
         });
         result.map_err(|error| error.with_prefix(&format!("disk {} at byte {start}", disk.target)))

@@ -171,7 +171,7 @@ impl SnapshotListing {
                 candidates.iter().map(|(_, metadata)| node.attribute_mismatch(metadata)).min()
             else {
                 return Err(format!(
-                    "restic has ended without an error, but has not restored {} completely",
+                    "restic exited without an error, but did not restore {} completely",
                     node.path
                 ));
             };
@@ -194,7 +194,7 @@ impl SnapshotListing {
 
         Ok(first_mismatch.map(|first| {
             format!(
-                "the file system of {} has not stored the owner, mode or time of {mismatch_count} of the restored files. For example, {first}",
+                "the file system of {} did not store the owner, mode or time of {mismatch_count} of the restored files. For example, {first}",
                 fetch.destination.display()
             )
         }))
@@ -237,7 +237,7 @@ impl ListedNode {
         let saved_mtime_s = parse_time_ns(&self.mtime)? / 1_000_000_000;
         let is_portable_time = (1..=i64::from(i32::MAX)).contains(&saved_mtime_s);
         if is_portable_time && saved_mtime_s.abs_diff(metadata.mtime()) > MTIME_TOLERANCE_S {
-            return Some(format!("another time than {}", self.mtime));
+            return Some(format!("a time other than {}", self.mtime));
         }
         None
     }
@@ -257,7 +257,7 @@ fn for_each_node(
 
     restic.with_output(command, run, |mut lines| {
         let parse_error =
-            |error: &dyn std::fmt::Display| format!("the answer of `restic ls` cannot be read: {error}");
+            |error: &dyn std::fmt::Display| format!("the output of `restic ls` cannot be read: {error}");
         loop {
             let mut line = Vec::new();
             lines

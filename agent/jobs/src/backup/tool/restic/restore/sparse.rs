@@ -168,7 +168,7 @@ impl SparsePlan {
             let tree = Tree::read(restic, tree_id, run)?;
             for saved_path in saved_paths {
                 let unknown_format =
-                    || format!("restic does not describe {} in a known way", saved_path.display());
+                    || format!("restic describes {} in an unknown format", saved_path.display());
                 let node = tree.find_node(saved_path).ok_or_else(unknown_format)?;
                 let attributes = node.attributes().ok_or_else(unknown_format)?;
 
@@ -222,7 +222,7 @@ impl Tree {
     fn read(restic: &Restic<'_>, id: &str, run: &JobRun<'_>) -> Result<Self, JobError> {
         restic.with_output(restic.command(&["cat", "--no-lock", "blob", id])?, run, |json| {
             serde_json::from_reader(json.take(MAX_TREE_BYTES))
-                .map_err(|error| format!("the answer of `restic cat blob {id}` cannot be read: {error}"))
+                .map_err(|error| format!("the output of `restic cat blob {id}` cannot be read: {error}"))
         })
     }
 
@@ -269,7 +269,7 @@ fn find_holes(
                 .by_ref()
                 .take(MAX_PATH_BYTES)
                 .read_until(b'\n', &mut line)
-                .map_err(|error| format!("the answer of `restic find` cannot be read: {error}"))?;
+                .map_err(|error| format!("the output of `restic find` cannot be read: {error}"))?;
             if line.is_empty() {
                 return Ok(holes);
             }
