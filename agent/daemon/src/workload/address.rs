@@ -113,14 +113,17 @@ impl PartBackend for AddressDriver {
         // the address by now.
         if !self.shared.options.quorum_deadline.is_valid() {
             return Err(StartError::NotBegun(format!(
-                "this host lost its quorum before it added the address {ip}"
+                "this host lost quorum before it could add the virtual IP {ip}"
             )));
         }
         // The marker file, which records that the agent has added the address, is written first, because the
         // agent never removes an address that has no marker.
         AddressMarker::note_added(&self.shared.options.run_dir, ip)?;
         netlink::add_address(ip, prefix_len, interface.index).map_err(|error| {
-            format!("cannot add the address {ip}/{prefix_len} to the interface {}: {error}", interface.name)
+            format!(
+                "cannot add the virtual IP {ip}/{prefix_len} to the interface {}: {error}",
+                interface.name
+            )
         })?;
         self.ensure_holder(&interface);
         Ok(())
@@ -244,7 +247,7 @@ impl AddressDriver {
             netlink::remove_address(self.configured.ip, interface.prefix_len, interface.index).map_err(
                 |error| {
                     format!(
-                        "cannot remove the address {} from the interface {}: {error}",
+                        "cannot remove the virtual IP {} from the interface {}: {error}",
                         self.configured.ip, interface.name
                     )
                 },
@@ -305,7 +308,7 @@ async fn probe_address(address: &part::Address, neighbours: &Neighbours) -> Resu
             neighbours.describe_mac(&mac)
         )),
         Err(error) => Err(format!(
-            "cannot ask on {} whether another machine uses the address {ip}: {error}",
+            "cannot check on {} whether another machine uses the address {ip}: {error}",
             interface.name
         )),
     }
@@ -346,8 +349,7 @@ pub fn foreign_address_reason(address: &part::Address, run_dir: &Path) -> Result
         return Ok(None);
     }
     Ok(Some(format!(
-        "this host already has the address {ip}, and the agent did not add it. If it is the host's own address, write another one into \
-         cluster.toml. Otherwise, run `ip address delete {ip}/{} dev {}`",
+        "this host already has the address {ip}, and the agent did not add it. If it is the host's own address, choose another virtual IP in cluster.toml. Otherwise, run `ip address delete {ip}/{} dev {}`",
         interface.prefix_len, interface.name
     )))
 }

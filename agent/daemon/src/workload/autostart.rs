@@ -62,14 +62,14 @@ pub(crate) fn autostart_obstacle(
         // SAFE-9: only the agent may start a workload. This also applies to hosts on which the workload is
         // not allowed to run.
         Autostart::On { description } => Some(AutostartObstacle::MustNotStart(format!(
-            "workload {name} would start by itself: {description}"
+            "workload {name} could start outside the agent's control: {description}"
         ))),
         Autostart::NotInstalled { .. } if !may_run_here => None,
         Autostart::NotInstalled { missing } => Some(AutostartObstacle::NotInstalled(format!(
             "workload {name} cannot run here: {missing} does not exist on this host. Install or create it, or remove this host from the workload's `hosts`"
         ))),
         Autostart::Unknown { reason } => Some(AutostartObstacle::MustNotStart(format!(
-            "cannot determine whether workload {name} starts by itself at boot: {reason}"
+            "cannot determine whether workload {name} starts automatically at boot: {reason}"
         ))),
     }
 }

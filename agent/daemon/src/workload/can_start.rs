@@ -266,11 +266,11 @@ mod tests {
         assert_eq!(with_check_program("/bin/sh"), CanStart::Yes);
         assert_eq!(
             with_check_program("/bin/gone"),
-            doubt("the program /bin/gone of its check does not exist")
+            doubt("its health check program /bin/gone does not exist")
         );
         assert_eq!(
             with_check_program("/etc/passwd"),
-            doubt("the program /etc/passwd of its check is not executable")
+            doubt("its health check program /etc/passwd is not executable")
         );
     }
 

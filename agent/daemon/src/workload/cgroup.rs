@@ -146,7 +146,7 @@ impl Cgroup {
             Err(_) if !self.0.exists() => Ok(()),
             // The file is missing before Linux 5.14, and read-only for a service with ProtectControlGroups=.
             Err(error) => {
-                tracing::debug!(path = %self.0.display(), %error, "cannot use cgroup.kill. The processes are killed one by one");
+                tracing::debug!(path = %self.0.display(), %error, "cannot use cgroup.kill. Killing the processes one by one");
                 self.signal_each(Signal::SIGKILL)
             }
         }

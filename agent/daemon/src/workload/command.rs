@@ -146,7 +146,7 @@ impl PartBackend for CommandDriver {
             if self.conventions.started_variable.is_some() && self.was_started_this_boot().await {
                 let program = program_name(&self.stop_argv);
                 let unit = self.unit();
-                return Err(format!("{program}: failed. `journalctl -u {unit}` may show why"));
+                return Err(format!("{program}: failed. See `journalctl -u {unit}`"));
             }
         } else {
             self.run_stop(self.timeouts().stop).await?;
@@ -428,7 +428,7 @@ impl CommandDriver {
     async fn cannot_run_error(&self, status: i32) -> StartError {
         let program = program_name(&self.start_argv);
         let reason = format!(
-            "{program}: exit status {status}: it cannot run on this host with these options. `palisade check config` may show why"
+            "{program}: exit status {status}, so it cannot run on this host with these options. Run `palisade check config`"
         );
         match self.read_state(self.timeouts().status).await {
             ObservedState::Running

@@ -417,7 +417,7 @@ impl ContainerDriver {
             DriverOwner::CliCommand => match self.engine.can_change_restart_policy().await {
                 Ok(true) => None,
                 Ok(false) => Some(Autostart::On {
-                    description: cannot_remove_policy(container, policy, "that needs Podman 5.1"),
+                    description: cannot_remove_policy(container, policy, "this requires Podman 5.1"),
                 }),
                 Err(error) => Some(Autostart::Unknown { reason: error.into() }),
             },
@@ -455,7 +455,7 @@ impl ContainerDriver {
 
 fn cannot_remove_policy(container: &Container, policy: &str, reason: &str) -> String {
     format!(
-        "container {} has the restart policy {policy}, which cannot be removed: {reason}. Create the container again without a restart policy, so that only the agent starts it",
+        "container {} has the restart policy {policy}, which cannot be removed: {reason}. Recreate the container without a restart policy, so that only the agent starts it",
         container.name
     )
 }

@@ -89,7 +89,7 @@ pub(super) fn check_job_result(action: &str, unit: &str, job: &SystemdJobResult)
     if *job == SystemdJobResult::Done {
         return Ok(());
     }
-    Err(format!("systemd could not {action} {unit}: {:?}. `journalctl -u {unit}` may show why", job.name()))
+    Err(format!("systemd could not {action} {unit}: {:?}. See `journalctl -u {unit}`", job.name()))
 }
 
 /// The state that all drivers of a host share.
@@ -234,7 +234,7 @@ pub(super) trait PartBackend: Any + Send + Sync {
     /// Stops a part that appears to hang. Gives up after `limit` if the part may be killed early.
     async fn stop_within(&self, limit: Duration) -> Result<(), String> {
         let limit = if self.may_be_killed_early().await { limit } else { Duration::MAX };
-        let timed_out = |_| format!("it hangs, and has not stopped within {} s", limit.as_secs());
+        let timed_out = |_| format!("it is hung, and did not stop within {} s", limit.as_secs());
         tokio::time::timeout(limit, self.stop()).await.map_err(timed_out)?
     }
     /// Ends the part immediately, without a graceful shutdown.
@@ -406,10 +406,10 @@ impl PartDriver {
             Err(MigrateError::StillRunsOnSource(reason)) => {
                 return Err(TaskError { reason, state_after });
             }
-            Ok(()) => format!("after the migration, it was {state_after} on this host"),
+            Ok(()) => format!("after the migration, the workload on this host is {state_after}"),
             Err(MigrateError::MayRunOnTarget(reason)) => reason,
         };
-        let unknown = ObservedState::Unknown { reason: format!("{destination} may run it") };
+        let unknown = ObservedState::Unknown { reason: format!("it may be running on {destination}") };
         Err(TaskError { reason, state_after: unknown })
     }
 
@@ -503,7 +503,7 @@ impl StopSignal {
     /// The error of a start that was abandoned for a stop. The state is left unknown, because the stop reads
     /// it afterwards.
     pub(super) fn interrupted_error() -> TaskError {
-        let reason = "the workload is to stop, so the agent does not complete its start".to_owned();
+        let reason = "the start was cancelled, because the workload is being stopped".to_owned();
         TaskError { state_after: ObservedState::Unknown { reason: reason.clone() }, reason }
     }
 }

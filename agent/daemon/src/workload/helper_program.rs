@@ -167,7 +167,7 @@ impl HelperProgram {
                 Ok(None) => {
                     let pid = child.id().unwrap_or_default();
                     return Err(HelperError::Failed(format!(
-                        "{program}: the previous run (process {pid}) hangs and cannot be killed"
+                        "{program}: the previous run (process {pid}) is hung and cannot be killed"
                     )));
                 }
                 Ok(Some(_)) | Err(_) => *unkillable_child = None,

@@ -186,7 +186,7 @@ impl PartBackend for DomainDriver {
             result = wait_until_off => result,
             never = request_shutdown => never,
             () = sleep(limit) => {
-                Err(format!("the guest {} has not shut down within {} s", self.name(), limit.as_secs_f32()))
+                Err(format!("the VM {} did not shut down within {} s", self.name(), limit.as_secs_f32()))
             }
         };
         if result.is_err() {
@@ -230,8 +230,7 @@ impl PartBackend for DomainDriver {
         match state {
             Ok(DomainState::Active) => ObservedState::Running,
             Ok(DomainState::Paused(PauseReason::WatchdogOrPanic)) => ObservedState::PartlyRunning {
-                description: "the guest's watchdog has expired, or its kernel has reported a panic"
-                    .to_owned(),
+                description: "the VM's watchdog has expired, or its kernel has panicked".to_owned(),
             },
             Ok(
                 DomainState::Paused(
@@ -249,7 +248,7 @@ impl PartBackend for DomainDriver {
             ) => self.state_of_inactive_domain(pending_creation_pid).await,
             Ok(DomainState::Other) => ObservedState::Unknown {
                 reason: format!(
-                    "libvirt reports an unknown state of {0}. `virsh domstate {0}` shows it",
+                    "libvirt reports an unknown state for {0}. Run `virsh domstate {0}` to see it",
                     self.name()
                 ),
             },
@@ -313,7 +312,7 @@ impl DomainDriver {
         }
         if self.may_have_pending_writes().await {
             return ObservedState::Unknown {
-                reason: "its process has ended while its storage was away, and this host may still hold its last writes".to_owned(),
+                reason: "its process exited while its storage was unreachable, and this host may not have flushed its last writes".to_owned(),
             };
         }
         ObservedState::Stopped
@@ -426,7 +425,7 @@ impl DomainDriver {
             .run_step(self.domain(), GuestStep::SaveState, GUEST_STATE_SAVE_TIMEOUT)
             .await
         {
-            tracing::warn!("the state of guest {} is not saved: {reason}", self.name());
+            tracing::warn!("cannot save the state of VM {}: {reason}", self.name());
         }
     }
 
@@ -464,7 +463,7 @@ impl DomainDriver {
         let Ok(exit) = tokio::time::timeout(self.timeouts.start, child.wait()).await else {
             let limit = self.timeouts.start.as_millis();
             return Err(format!(
-                "libvirt has not answered `virsh create` of {} within {limit} ms",
+                "libvirt did not respond to `virsh create` for {} within {limit} ms",
                 self.name()
             ));
         };
@@ -484,7 +483,7 @@ impl DomainDriver {
 
     fn describe_pending_creation(&self, pid: u32) -> String {
         format!(
-            "libvirt has not answered an earlier `virsh create` of {} (process {pid}), and may still start it. If this persists, restart \
+            "libvirt has not responded to an earlier `virsh create` for {} (process {pid}), and may still start it. If this persists, restart \
              libvirt's daemon",
             self.name()
         )

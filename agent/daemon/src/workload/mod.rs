@@ -148,16 +148,44 @@ pub(crate) struct TaskError {
 impl fmt::Display for TaskError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.reason)?;
-        let state_repeats_reason =
-            matches!(&self.state_after, ObservedState::Unknown { reason } if *reason == self.reason);
-        if !state_repeats_reason {
-            write!(f, " (now {})", self.state_after)?;
+        let state = &self.state_after;
+        // The reason often contains the state already, or the error that made the state unreadable.
+        let is_state_in_reason = match state {
+            ObservedState::Unknown { reason: detail }
+            | ObservedState::StoppedWithLeftovers { description: detail }
+            | ObservedState::PartlyRunning { description: detail } => self.reason.contains(detail.as_str()),
+            ObservedState::StatusProgramMissing { program } => {
+                self.reason.contains(&format!("{program} cannot be run"))
+            }
+            ObservedState::Running | ObservedState::Stopped | ObservedState::Paused => {
+                self.reason.ends_with(&format!("it is {state}"))
+            }
+        };
+        if !is_state_in_reason {
+            write!(f, ". It is now {state}")?;
         }
         Ok(())
     }
 }
 
 impl std::error::Error for TaskError {}
+
+impl ObservedState {
+    /// Describes this state as the unexpected result of an `action`, such as "stop".
+    fn describe_after(&self, action: &str) -> String {
+        match self {
+            Self::Unknown { reason } => format!("the {action} could not be verified: {reason}"),
+            Self::StatusProgramMissing { program } => {
+                format!("the {action} could not be verified: the status program {program} cannot be run")
+            }
+            Self::Running
+            | Self::Stopped
+            | Self::Paused
+            | Self::StoppedWithLeftovers { .. }
+            | Self::PartlyRunning { .. } => format!("after the {action}, it is {self}"),
+        }
+    }
+}
 
 impl fmt::Display for ObservedState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -166,10 +194,10 @@ impl fmt::Display for ObservedState {
             Self::Stopped => f.write_str("stopped"),
             Self::Paused => f.write_str("paused"),
             Self::StoppedWithLeftovers { description } => write!(f, "stopped, but {description}"),
-            Self::PartlyRunning { description } => write!(f, "running only partly: {description}"),
-            Self::Unknown { reason } => write!(f, "unknown: {reason}"),
+            Self::PartlyRunning { description } => write!(f, "only partly running: {description}"),
+            Self::Unknown { reason } => write!(f, "in an unknown state: {reason}"),
             Self::StatusProgramMissing { program } => {
-                write!(f, "unknown, because the status program {program} cannot be run")
+                write!(f, "in an unknown state, because the status program {program} cannot be run")
             }
         }
     }

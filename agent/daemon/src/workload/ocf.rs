@@ -123,9 +123,9 @@ impl PartBackend for OcfDriver {
             match self.read_metadata().await {
                 Ok(metadata) => drop(self.command.metadata_timeouts.set(self.resolve_timeouts(&metadata))),
                 // The host may be busy. The metadata is read again the next time.
-                Err(reason) => tracing::warn!(
-                    "cannot read the time-outs of a resource agent, which are in its metadata: {reason}"
-                ),
+                Err(reason) => {
+                    tracing::warn!("cannot read the timeouts from a resource agent's metadata: {reason}")
+                }
             }
         }
         autostart
@@ -150,7 +150,7 @@ impl OcfDriver {
             action_timeout(metadata, action).unwrap_or_else(|reason| {
                 let agent = self.metadata_argv.first().map_or("", String::as_str);
                 tracing::warn!(
-                    "cannot read the time-out of `{action}` from the metadata of {agent}, so {} s are used: {reason}",
+                    "cannot read the timeout of `{action}` from the metadata of {agent}, so the timeout is {} s: {reason}",
                     fallback.as_secs()
                 );
                 fallback

@@ -458,9 +458,9 @@ fn on_systemd_a_failing_or_hanging_service_script_is_reported() {
         let workload = WorkloadParts::new(&spec(failing), &shared_state(&dir));
         let error = start(&workload).await.unwrap_err();
         assert!(
-            error.reason.ends_with(
-                "/service: exit status 1. `journalctl -u palisade-workload-7.service` may show why"
-            ),
+            error
+                .reason
+                .ends_with("/service: exit status 1. See `journalctl -u palisade-workload-7.service`"),
             "{error}"
         );
         assert_eq!(error.state_after, ObservedState::Stopped);

@@ -343,7 +343,7 @@ impl WorkloadPart {
         let (reason, state_after) = match result {
             Ok(state_after) => {
                 let action = if *expected == ObservedState::Running { "start" } else { "stop" };
-                (format!("after the {action}, it was {state_after}"), state_after)
+                (state_after.describe_after(action), state_after)
             }
             Err(TaskError { reason, state_after }) => (reason, state_after),
         };
@@ -377,7 +377,7 @@ fn address_order_hint(spec: &WorkloadSpec, index: usize) -> String {
         if let PartKind::Address(address) = &later_part.kind {
             let ip = address.ip;
             return format!(
-                ". If this part listens on the address {ip} only, write the address before this part in cluster.toml"
+                ". If this part listens only on {ip}, list that address before this part in cluster.toml"
             );
         }
     }
@@ -424,7 +424,7 @@ async fn stop_in_reverse_with_hung(
             return stopped;
         }
         if let Err(error) = &stopped {
-            tracing::warn!("a workload did not stop as it should, and was killed: {}", error.reason);
+            tracing::warn!("a workload did not stop cleanly, and was killed: {}", error.reason);
         }
         result = result.and(stopped);
     }
@@ -517,7 +517,7 @@ mod tests {
         let part = |kind| PartSpec { kind, start_timeout: None, stop_timeout: None };
         let parts = [program.clone(), address, program].map(part).to_vec();
         let spec = WorkloadSpec { id: palisade_proto::WorkloadId(1), name: "web".to_owned(), parts };
-        assert!(address_order_hint(&spec, 0).contains("listens on the address 10.0.0.50 only"));
+        assert!(address_order_hint(&spec, 0).contains("listens only on 10.0.0.50"));
         assert_eq!([address_order_hint(&spec, 1), address_order_hint(&spec, 2)], ["", ""]);
     }
 

@@ -140,7 +140,7 @@ pub(crate) async fn run(program: ProgramSpec<'_>) -> Result<ProgramExit, RunErro
             tracing::debug!(
                 program = path,
                 output = sink.text(),
-                "a workload's program timed out and is killed"
+                "a workload's program timed out. Killing it"
             );
             ProcessGroupGuard::new(child.id()).kill();
             let has_exited = tokio::time::timeout(REAP_TIMEOUT, child.wait()).await.is_ok();

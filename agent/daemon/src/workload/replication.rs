@@ -130,7 +130,7 @@ impl PartBackend for ReplicaDriver {
         match lines.find(|line| !line.is_empty()) {
             // Debian also starts the cluster if the file has no setting (`man pg_createcluster`).
             None | Some("auto") => Autostart::On {
-                description: format!("{} says `auto`. Write `manual` there instead", path.display()),
+                description: format!("{} contains `auto`. Change it to `manual`", path.display()),
             },
             Some(_) => Autostart::Off,
         }

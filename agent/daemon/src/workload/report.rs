@@ -53,7 +53,7 @@ pub(super) fn stop_report(result: Result<ObservedState, TaskError>) -> WorkloadR
             | ObservedState::PartlyRunning { .. }
             | ObservedState::Unknown { .. }
             | ObservedState::StatusProgramMissing { .. }),
-        ) => WorkloadReport::StopFailed(format!("after the stop, the workload was {state_after}")),
+        ) => WorkloadReport::StopFailed(state_after.describe_after("stop")),
         Err(error) => WorkloadReport::StopFailed(error.to_string()),
     }
 }
@@ -69,9 +69,30 @@ pub(super) fn migration_report(result: Result<ObservedState, TaskError>) -> Work
         }
         // SAFE-1: the destination may be running the workload, so this must not be reported as a plain
         // failure.
-        Ok(state_after) => {
-            WorkloadReport::MayHaveMigrated(format!("after the migration, it was {state_after}"))
-        }
+        Ok(state_after) => WorkloadReport::MayHaveMigrated(state_after.describe_after("migration")),
         Err(error) => WorkloadReport::MayHaveMigrated(error.reason),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn task_error_names_the_state_once() {
+        let describe = |reason: String, state_after| TaskError { reason, state_after }.to_string();
+        let unknown = ObservedState::Unknown { reason: "exit status 1".to_owned() };
+        assert_eq!(
+            describe(unknown.describe_after("stop"), unknown.clone()),
+            "the stop could not be verified: exit status 1"
+        );
+        assert_eq!(
+            describe("timed out".to_owned(), unknown),
+            "timed out. It is now in an unknown state: exit status 1"
+        );
+        assert_eq!(
+            describe(ObservedState::Running.describe_after("stop"), ObservedState::Running),
+            "after the stop, it is running"
+        );
     }
 }

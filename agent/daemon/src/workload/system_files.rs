@@ -33,7 +33,7 @@ impl SystemDiskWorker {
         };
         match tokio::time::timeout(TIMEOUT, result).await {
             Ok(Ok(result)) => result,
-            Ok(Err(_)) | Err(_) => Err("the system disk does not answer".to_owned()),
+            Ok(Err(_)) | Err(_) => Err("the system disk is not responding".to_owned()),
         }
     }
 }

@@ -327,7 +327,7 @@ impl UnitDriver {
             PrivateFiles.remove(&self.external_work_marker)
         };
         if let Err(error) = result {
-            tracing::warn!(%error, file = %self.external_work_marker.display(), "cannot record whether a unit works outside its processes");
+            tracing::warn!(%error, file = %self.external_work_marker.display(), "cannot record whether a unit has work running outside its own processes");
         }
     }
 
@@ -347,8 +347,7 @@ impl UnitDriver {
         let unit = &self.name;
         let retry_unit = external_work::stop_retry_unit(unit);
         format!(
-            "the ExecStop of {unit} has not succeeded, so its containers or other work may still be running \
-             (see `journalctl -u {unit} -u {retry_unit}`; if you have ended that work by hand, run `systemctl reset-failed {unit}`)"
+            "the ExecStop of {unit} has not succeeded, so its containers or other work may still be running. See `journalctl -u {unit} -u {retry_unit}`. If you have stopped that work by hand, run `systemctl reset-failed {unit}`"
         )
     }
 

@@ -116,7 +116,7 @@ impl HolderTask {
                     Some(interface)
                 }
                 Err(reason) => {
-                    tracing::warn!(%ip, why = reason, "cannot announce an address");
+                    tracing::warn!(%ip, why = reason, "cannot announce a virtual IP");
                     None
                 }
             };
@@ -131,7 +131,7 @@ impl HolderTask {
                     && self.options.quorum_deadline.is_valid()
                     && let Err(error) = announce(&interface, ip, &self.options).await
                 {
-                    tracing::warn!(%ip, interface = interface.name, %error, "cannot announce an address, so clients may not find it yet");
+                    tracing::warn!(%ip, interface = interface.name, %error, "cannot announce a virtual IP, so clients may not reach it yet");
                 }
                 tokio::time::sleep(pause).await;
             };
@@ -164,14 +164,14 @@ impl HolderTask {
                     match netlink::add_address(ip, location.interface.prefix_len, interface.index) {
                         Ok(()) => {
                             tracing::warn!(
-                                "another program removed the address {ip} of a workload from the interface {name}, and the agent added it again. \
+                                "another program removed the virtual IP {ip} from the interface {name}, and the agent added it again. \
                                  Configure that program to keep the address: see /usr/share/doc/palisade/manual/reference/workloads.md#rare-cases",
                                 name = interface.name
                             );
                             return true;
                         }
                         Err(error) => {
-                            tracing::warn!(%ip, interface = interface.name, %error, "cannot add an address again")
+                            tracing::warn!(%ip, interface = interface.name, %error, "cannot restore a virtual IP")
                         }
                     }
                 }
@@ -179,9 +179,7 @@ impl HolderTask {
             // The timeout is needed because the quorum may return without any notification from the kernel.
             let _ = timeout(RESTORE_RETRY_INTERVAL, watcher.wait_for_change()).await;
         }
-        tracing::warn!(
-            "another program removed the address {ip} of a workload, and its network did not come back"
-        );
+        tracing::warn!("another program removed the virtual IP {ip}, and its network did not come back");
         false
     }
 
@@ -215,7 +213,7 @@ impl HolderTask {
             let result = netlink::remove_address(ip, interface.prefix_len, interface.index)
                 .and_then(|()| netlink::add_address(ip, interface.prefix_len, interface.index));
             if let Err(error) = result {
-                tracing::warn!(%ip, interface = interface.name, %error, "cannot put an address behind the host's own one");
+                tracing::warn!(%ip, interface = interface.name, %error, "cannot make a virtual IP secondary to the host's own address");
             }
         }
     }

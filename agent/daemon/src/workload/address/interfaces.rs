@@ -48,7 +48,7 @@ pub(super) fn candidate_interfaces(address: &part::Address) -> Result<Vec<Networ
         Some(name) => {
             if !entries.iter().any(|entry| entry.interface_name == *name) {
                 return Err(format!(
-                    "this host has no interface {name}. `ip link` shows the names of its interfaces"
+                    "this host has no interface {name}. Run `ip link` to list its interfaces"
                 ));
             }
             vec![name]
@@ -62,7 +62,7 @@ pub(super) fn candidate_interfaces(address: &part::Address) -> Result<Vec<Networ
     };
     if names.is_empty() {
         return Err(format!(
-            "no interface of this host has an address in the network of {}/{}. Write `interface` beside the address in cluster.toml",
+            "no interface of this host has an address in the network of {}/{}. Set `interface` next to the address in cluster.toml",
             address.ip, address.prefix_len
         ));
     }
@@ -137,7 +137,7 @@ pub(super) fn enable_promote_secondaries(interface: &NetworkInterface) -> bool {
     let path = format!("/proc/sys/net/ipv4/conf/{}/promote_secondaries", interface.name);
     let result = std::fs::write(&path, "1");
     if let Err(error) = &result {
-        tracing::warn!(path, %error, "other addresses of this network may be removed together with the address of a workload");
+        tracing::warn!(path, %error, "removing a virtual IP may also remove other addresses in this network");
     }
     result.is_ok()
 }

@@ -219,7 +219,7 @@ impl NetlinkWatcher {
     pub(super) fn open() -> Self {
         let result = Self::subscribe();
         if let Err(error) = &result {
-            tracing::warn!(%error, "the kernel does not tell when addresses change, so an address may be missing for some seconds if another program removes it");
+            tracing::warn!(%error, "the kernel does not report address changes, so a virtual IP may be missing for a few seconds if another program removes it");
         }
         Self(result.ok())
     }

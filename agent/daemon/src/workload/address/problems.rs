@@ -19,7 +19,7 @@ impl AddressProblems {
     /// Records the other machine that uses the address, or that there is none.
     pub(super) fn set_conflict(&self, ip: IpAddr, other_machine: Option<&str>) {
         let message = other_machine.map(|other_machine| {
-            format!("{other_machine}, also uses the address {ip} of a workload on this host. Remove the address from that machine")
+            format!("{other_machine}, also uses the virtual IP {ip} of this host. Remove the address from that machine")
         });
         self.set(ip, AlarmCode::AddressContested, message);
     }
@@ -30,7 +30,7 @@ impl AddressProblems {
             None
         } else {
             Some(format!(
-                "no client reaches the address {ip} of a workload on this host, because the interface {name} is down or has no carrier. Check \
+                "clients cannot reach the virtual IP {ip} on this host, because the interface {name} is down or has no carrier. Check \
                  the cable and the switch port, or run `ip link set {name} up`",
                 name = interface.name
             ))

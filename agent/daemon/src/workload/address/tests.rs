@@ -120,7 +120,7 @@ fn safe_1_a_host_without_a_quorum_takes_no_address() {
         crate::testing::run_async(async {
             let driver = address_driver_with_quorum_until(0, &dir, "10.0.0.50", 24, None);
             assert!(
-                matches!(driver.start().await, Err(StartError::NotBegun(reason)) if reason.contains("lost its quorum"))
+                matches!(driver.start().await, Err(StartError::NotBegun(reason)) if reason.contains("lost quorum"))
             );
             assert_eq!(driver.status().await, ObservedState::Stopped);
         });
@@ -239,7 +239,7 @@ fn an_alarm_is_raised_if_another_machine_takes_the_address_later() {
                 while problems.alarms().is_empty() {
                     tokio::time::sleep(PROBE_TIMEOUT).await;
                 }
-                assert!(problems.alarms()[0].1.contains(&format!("also uses the address {ip}")));
+                assert!(problems.alarms()[0].1.contains(&format!("also uses the virtual IP {ip}")));
                 driver.kill().await.unwrap();
                 assert!(problems.alarms().is_empty());
             }

@@ -56,7 +56,9 @@ fn on_systemd_an_enabled_unit_is_reported_before_the_agent_starts() {
             readings.into_iter().filter_map(|reading| reading.must_not_start_reason).collect();
         assert_eq!(reasons.len(), count, "{reasons:?}");
         assert!(
-            reasons.iter().all(|reason| reason.starts_with("workload db would start by itself: ")),
+            reasons
+                .iter()
+                .all(|reason| reason.starts_with("workload db could start outside the agent's control: ")),
             "{reasons:?}"
         );
     }

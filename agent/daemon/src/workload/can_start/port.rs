@@ -26,14 +26,14 @@ pub(super) fn check(workload: &Workload) -> CanStart {
     }
     let listeners = match listeners() {
         Ok(listeners) => listeners,
-        Err(error) => return CanStart::Doubtful(format!("the ports in use cannot be read: {error}")),
+        Err(error) => return CanStart::Doubtful(format!("cannot list the ports in use: {error}")),
     };
     match needed
         .iter()
         .find(|address| listeners.iter().any(|listener| accepts_connections_to(*listener, **address)))
     {
         Some(address) => {
-            CanStart::Doubtful(format!("another program listens on TCP port {}", address.port()))
+            CanStart::Doubtful(format!("another program is listening on TCP port {}", address.port()))
         }
         None => CanStart::Yes,
     }
@@ -126,7 +126,7 @@ mod tests {
         let local = format!("http = \"http://localhost:{port}/\"");
         assert_eq!(
             check_ports(unit, &local),
-            CanStart::Doubtful(format!("another program listens on TCP port {port}"))
+            CanStart::Doubtful(format!("another program is listening on TCP port {port}"))
         );
         assert_eq!(check_ports(address, &local), CanStart::Yes);
         assert_eq!(

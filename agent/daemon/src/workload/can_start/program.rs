@@ -12,10 +12,10 @@ pub(super) async fn check(workload: &Workload, shared: &SharedDriverState) -> Ca
     let programs: Vec<&str> = workload.checks().filter_map(|check| program_of(&check.probe.kind)).collect();
     for program in programs {
         if shared.is_file_missing(program.into()).await {
-            return CanStart::Doubtful(format!("the program {program} of its check does not exist"));
+            return CanStart::Doubtful(format!("its health check program {program} does not exist"));
         }
         if shared.cannot_execute(program.into()).await {
-            return CanStart::Doubtful(format!("the program {program} of its check is not executable"));
+            return CanStart::Doubtful(format!("its health check program {program} is not executable"));
         }
     }
     CanStart::Yes

@@ -40,7 +40,7 @@ impl CommandDriver {
         if count >= STATUS_TIMEOUTS_MAX && self.was_started() {
             return ObservedState::PartlyRunning {
                 description: format!(
-                    "its status program did not end within {} s, {count} times in a row",
+                    "its status program timed out after {} s, {count} times in a row",
                     timeout.as_secs_f32()
                 ),
             };
@@ -91,7 +91,7 @@ impl CommandDriver {
             Ok(status) if self.conventions.reports_dead(status) => self.interpret_dead_status(status),
             Ok(status) => ObservedState::Unknown {
                 reason: format!(
-                    "the status program of {} ended with exit status {status}, which is neither 0 (running) nor {} (stopped)",
+                    "the status program of {} returned exit status {status}. It must return 0 for running, or {} for stopped",
                     self.name, self.conventions.stopped_code
                 ),
             },
@@ -104,14 +104,14 @@ impl CommandDriver {
     /// status. The part therefore counts as stopped only if its processes are known to be gone as well.
     fn interpret_dead_status(&self, status: i32) -> ObservedState {
         let explanation = match self.has_processes() {
-            Ok(true) => "processes of the workload still exist".to_owned(),
+            Ok(true) => "the workload still has processes".to_owned(),
             Ok(false) if self.containment.is_contained() => return ObservedState::Stopped,
             Ok(false) => "the agent cannot verify that the workload's processes are gone, because it has not seen them in the workload's cgroup. If the service is dead, remove its pid file".to_owned(),
             Err(error) => format!("the workload's processes cannot be read: {error}"),
         };
         ObservedState::Unknown {
             reason: format!(
-                "the status program of {} ended with exit status {status}, and {explanation}",
+                "the status program of {} returned exit status {status}, but {explanation}",
                 self.name
             ),
         }

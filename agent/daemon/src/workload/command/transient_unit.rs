@@ -63,9 +63,9 @@ impl CommandDriver {
                 self.reset_failed_unit().await?;
                 Err(self.cannot_run_error(code).await)
             }
-            (_, Some(code @ 1..)) => Err(StartError::Failed(format!(
-                "{program}: exit status {code}. `journalctl -u {name}` may show why"
-            ))),
+            (_, Some(code @ 1..)) => {
+                Err(StartError::Failed(format!("{program}: exit status {code}. See `journalctl -u {name}`")))
+            }
             (job, _) => Ok(check_job_result("start", &name, job)?),
         }
     }

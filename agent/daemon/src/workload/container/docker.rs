@@ -161,7 +161,7 @@ impl Response {
 /// and ends with the connection. The path has no version prefix, so the daemon uses its current API version.
 async fn request(method: &str, path: &str, body: &str) -> Result<Response, ContainerEngineError> {
     let io_error =
-        |error| ContainerEngineError::Failed(format!("Docker does not answer at {SOCKET}: {error}"));
+        |error| ContainerEngineError::Failed(format!("Docker is not responding at {SOCKET}: {error}"));
     let mut stream = UnixStream::connect(SOCKET).await.map_err(|error| {
         if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) {
             ContainerEngineError::DaemonNotRunning(
@@ -185,7 +185,7 @@ async fn request(method: &str, path: &str, body: &str) -> Result<Response, Conta
         Some(Response { status: head.split(' ').nth(1)?.parse().ok()?, body: body.to_owned() })
     };
     parse().ok_or_else(|| {
-        ContainerEngineError::Failed("Docker has closed the connection without an answer".to_owned())
+        ContainerEngineError::Failed("Docker closed the connection without responding".to_owned())
     })
 }
 
@@ -195,7 +195,7 @@ async fn with_timeout<T>(
 ) -> Result<T, ContainerEngineError> {
     let timeout_error = || {
         ContainerEngineError::Failed(
-            "Docker does not answer in time. See `systemctl status docker`".to_owned(),
+            "Docker did not respond in time. See `systemctl status docker`".to_owned(),
         )
     };
     tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| Err(timeout_error()))

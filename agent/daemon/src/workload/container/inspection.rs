@@ -171,7 +171,7 @@ impl Container {
             | (ContainerProcess::Gone, ContainerState::Stopping) => ObservedState::Stopped,
             (ContainerProcess::PidOutsideContainer(pid), _) => ObservedState::Unknown {
                 reason: format!(
-                    "cannot tell whether container {name} is running, because process {pid} is not in a cgroup of the container. Create the container again with cgroups enabled"
+                    "cannot tell whether container {name} is running, because process {pid} is not in a cgroup of the container. Recreate the container with cgroups enabled"
                 ),
             },
             (

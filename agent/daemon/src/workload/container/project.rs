@@ -42,9 +42,9 @@ pub(super) fn combined_state(
         if is_required && *state != ObservedState::Running && !has_finished {
             let name = &container.name;
             let description = if container.state == ContainerState::Exited {
-                format!("container {name} has exited with status {}", container.exit_code)
+                format!("container {name} exited with status {}", container.exit_code)
             } else {
-                format!("container {name} does not run")
+                format!("container {name} is not running")
             };
             return ObservedState::PartlyRunning { description };
         }
@@ -139,11 +139,11 @@ mod tests {
         );
         assert_eq!(
             state_of(&[app(), db(), exited("init", 1)]),
-            partly_running("container init has exited with status 1")
+            partly_running("container init exited with status 1")
         );
         assert_eq!(
             state_of(&[app(), exited("db", 0), exited("init", 0)]),
-            partly_running("container db has exited with status 0")
+            partly_running("container db exited with status 0")
         );
         assert_eq!(state_of(&[app(), exited("init", 0)]), partly_running("service db has no container"));
     }

@@ -96,7 +96,7 @@ impl ContainerDriver {
         let create_output = self.run_compose(compose, &["up", "--no-start"], deadline).await?;
         let containers = self.read_containers(STATUS_TIMEOUT).await?;
         if containers.is_empty() {
-            return Err(format!("Compose has created no container: {}", last_line(&create_output)));
+            return Err(format!("Compose did not create any containers: {}", last_line(&create_output)));
         }
 
         self.remove_restart_policies(&containers).await?;
@@ -115,7 +115,7 @@ impl ContainerDriver {
             | ObservedState::PartlyRunning { .. }
             | ObservedState::Unknown { .. }
             | ObservedState::StatusProgramMissing { .. }) => Err(format!(
-                "after its start, {} was {state}. The last message of Compose was: {}",
+                "after its start, {} was {state}. Compose's last message: {}",
                 self.container_set,
                 last_line(&output)
             )),
@@ -163,7 +163,7 @@ impl ContainerDriver {
         let remaining = deadline.saturating_duration_since(Instant::now());
         if remaining.is_zero() {
             return Err(format!(
-                "{} has not started within {} s",
+                "{} did not start within {} s",
                 self.container_set,
                 self.start_timeout.as_secs()
             ));

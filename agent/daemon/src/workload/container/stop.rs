@@ -77,7 +77,7 @@ impl ContainerDriver {
             let has_processes = |cgroup: &Cgroup| cgroup.is_populated().unwrap_or(true);
             while group.iter().filter_map(|container| container.cgroup()).any(has_processes) {
                 if Instant::now() >= deadline {
-                    return Err(format!("{} has not stopped in time: {error}", self.container_set));
+                    return Err(format!("{} did not stop in time: {error}", self.container_set));
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -101,7 +101,7 @@ impl ContainerDriver {
         }
 
         if let Err(error) = self.kill_through_engine().await {
-            tracing::warn!(%error, "{} has not ended {}. Its processes are killed", self.container_set.engine(), self.container_set);
+            tracing::warn!(%error, "{} did not stop {}. Killing its processes", self.container_set.engine(), self.container_set);
             if self.container_set.engine() == ContainerEngine::Docker {
                 // A container may have started since the engine last reported its state.
                 let mut running = processes::running_containers()?;

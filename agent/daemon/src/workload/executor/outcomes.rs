@@ -199,7 +199,7 @@ impl WorkloadExecutor {
                 tracing::warn!(
                     what = description,
                     workload = id.0,
-                    "a workload has stopped only partly. The agent now stops the rest"
+                    "a workload has partly stopped. Stopping the remaining parts"
                 );
                 self.kill_leftovers(id, format!("the workload stopped by itself, but {description}"));
                 return None;
@@ -245,7 +245,7 @@ impl WorkloadExecutor {
                 self.begin_monitoring(id, RunningSince::JustNow);
                 return Some(ExecutorReport::Workload(id, WorkloadReport::Started));
             }
-            Ok(state_after) => (format!("the workload was started, but then was {state_after}"), state_after),
+            Ok(state_after) => (state_after.describe_after("start"), state_after),
             Err(error) => (error.reason, error.state_after),
         };
         match state_after {
@@ -287,9 +287,8 @@ impl WorkloadExecutor {
             }
             // Something is still running, so the next poll repeats the kill.
             (Some(reason), _) => {
-                let unknown = format!(
-                    "the workload failed to start ({reason}), and has not been stopped completely yet"
-                );
+                let unknown =
+                    format!("the workload is not completely stopped yet after a failed start: {reason}");
                 *failed_start_reason = Some(reason);
                 WorkloadReport::StateObserved(WorkloadRunState::Unknown(unknown))
             }

@@ -236,7 +236,7 @@ fn a_failed_start_is_reported_only_after_its_leftovers_are_stopped() {
         let reports = harness.finish_all_tasks().await;
         assert_eq!(fixture.read("1/starts"), "x", "the restart must not run the start program again");
         assert!(
-            matches!(&reports[..], [WorkloadReport::StateObserved(WorkloadRunState::Unknown(reason))] if reason.contains("has not been stopped completely")),
+            matches!(&reports[..], [WorkloadReport::StateObserved(WorkloadRunState::Unknown(reason))] if reason.contains("is not completely stopped")),
             "{reports:?}"
         );
         // A later start does not begin either. The engine will get a single failure report for both starts.

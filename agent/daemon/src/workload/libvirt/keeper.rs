@@ -114,7 +114,7 @@ impl GuestKeeperClient {
         match GuestStateKeys::derive(cluster, |secret| load_key(secret).map_err(|error| error.to_string())) {
             Ok(keys) => keys,
             Err(reason) => {
-                tracing::error!("the states of guests are sealed with the previous keys: {reason}");
+                tracing::error!("VM state is still sealed with the previous keys: {reason}");
                 self.config.borrow().keys.clone()
             }
         }
@@ -137,8 +137,7 @@ impl GuestKeeperClient {
         match tokio::time::timeout(timeout, round_trip).await {
             Ok(Some(outcome)) => outcome,
             Ok(None) => {
-                Err("`palisade keep-guests` has ended. `journalctl -u palisade-guests` may show why"
-                    .to_owned())
+                Err("`palisade keep-guests` has exited. See `journalctl -u palisade-guests`".to_owned())
             }
             Err(_) => Err(format!(
                 "the saved state of {domain} was not read or written within {} ms. Check its storage, and libvirt",
@@ -159,10 +158,10 @@ async fn keep_running(
         let Err(reason) = run_keeper(&shared, &mut config, &mut requests, &notifications).await else {
             continue;
         };
-        tracing::warn!("`palisade keep-guests` starts again: {reason}");
+        tracing::warn!("restarting `palisade keep-guests`: {reason}");
         let guests = config.borrow().guests.clone();
         for GuestSpec { domain, .. } in guests {
-            let problem = Some(format!("`palisade keep-guests` does not run: {reason}"));
+            let problem = Some(format!("`palisade keep-guests` is not running: {reason}"));
             let reading = GuestReading {
                 start_obstacle: problem.clone(),
                 not_saved_reason: problem,

@@ -37,7 +37,7 @@ impl DomainDriver {
         progress: ProgressCallback<'_>,
     ) -> Result<(), MigrateError> {
         if self.poll_state().await.map_err(MigrateError::NotBegun)? != DomainState::Active {
-            return Err(MigrateError::NotBegun(format!("{} is paused, or does not run", self.name())));
+            return Err(MigrateError::NotBegun(format!("{} is paused or not running", self.name())));
         }
         self.wait_for_backup_job().await;
         // The destination needs the guest's latest state in order to take over its definition.
@@ -109,7 +109,7 @@ impl DomainDriver {
                 Err(reason) => reason,
             },
             () = self.wait_until_stalled(stall_timeout, progress) => format!(
-                "the migration has made no progress for {}. The guest may change its memory faster than the network sends it. Try again at a quieter time, or raise `migrate_timeout`",
+                "the migration has made no progress for {}. The VM may be changing its memory faster than the network can transfer it. Try again at a quieter time, or raise `migrate_timeout`",
                 self.settings.migrate_timeout
             ),
         };

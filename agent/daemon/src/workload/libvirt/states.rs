@@ -36,7 +36,7 @@ impl<T> SharedQuery<T> {
         extract: impl Fn(&T) -> R,
     ) -> Result<R, String> {
         let requested_at = Instant::now();
-        let timed_out = |_| format!("libvirt has not answered within {} ms", timeout.as_millis());
+        let timed_out = |_| format!("libvirt did not respond within {} ms", timeout.as_millis());
         let mut last = tokio::time::timeout(timeout, self.0.lock()).await.map_err(timed_out)?;
         let answer = match &mut *last {
             Some((started_at, answer)) if *started_at + max_age >= requested_at => answer,

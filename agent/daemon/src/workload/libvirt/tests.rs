@@ -198,13 +198,13 @@ fn safe_1_the_state_is_unknown_while_libvirt_may_still_start_the_domain() {
             matches!(&error.state_after, ObservedState::Unknown { reason } if reason.contains("may still start it")),
             "{error}"
         );
-        assert!(error.reason.contains("`virsh create` of db within 500 ms"), "{error}");
+        assert!(error.reason.contains("`virsh create` for db within 500 ms"), "{error}");
         // A driver that is recreated after a configuration reload still knows about the pending creation, and
         // does not begin a second one.
         let reloaded = PartDriver::new(&spec(xml), 0, &shared).unwrap();
         assert!(matches!(reloaded.status().await, ObservedState::Unknown { .. }));
         let error = reloaded.start().await.unwrap_err();
-        assert!(error.reason.contains("has not answered an earlier `virsh create`"), "{error}");
+        assert!(error.reason.contains("has not responded to an earlier `virsh create`"), "{error}");
         assert!(matches!(reloaded.kill().await, Ok(ObservedState::Unknown { .. })));
         drop(fifo_writer);
         while reloaded.status().await != ObservedState::Running {
@@ -251,7 +251,7 @@ fn on_qemu_a_guest_starts_and_is_killed_with_and_without_libvirt() {
         assert_eq!(driver.start().await, Ok(ObservedState::Running));
         let stopped = driver.stop().await;
         assert!(
-            matches!(&stopped, Err(error) if error.reason.contains("has not shut down") && error.state_after == ObservedState::Stopped),
+            matches!(&stopped, Err(error) if error.reason.contains("did not shut down") && error.state_after == ObservedState::Stopped),
             "{stopped:?}"
         );
     });

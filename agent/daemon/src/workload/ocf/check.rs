@@ -87,7 +87,7 @@ pub fn check(ocf: &part::Ocf, name: &str) -> Result<(), OcfCheckError> {
             let reason = failure_reason(&String::from_utf8_lossy(&validation.stderr));
             let reason = reason.unwrap_or_else(|| validation.status.to_string());
             let hint = install_hint(&reason).unwrap_or_else(|| {
-                "The resource may work all the same, for example if an earlier part of the workload mounts the missing files".to_owned()
+                "The resource may still work, for example if an earlier part of the workload mounts the missing files".to_owned()
             });
             Err(OcfCheckError::AgentValidationFailed(format!(
                 "the check of {agent} failed on this host: {reason}. {hint}"

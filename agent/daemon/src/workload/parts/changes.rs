@@ -121,7 +121,7 @@ impl WorkloadParts {
             // it is safe, because libvirt never starts a second instance of a running guest.
             let is_running_guest = state == ObservedState::Running && part.driver.guest_condition().is_some();
             if state != ObservedState::Stopped && !is_running_guest {
-                return Err(retry_later(format!("{}: before its start, it was {state}", part.name)));
+                return Err(retry_later(format!("{}: not started, because it is {state}", part.name)));
             }
         }
         // SAFE-1: the added parts become active before they start, so that a stop or kill of the workload

@@ -115,7 +115,7 @@ impl DrbdKeeper {
             return;
         }
         self.note_answer();
-        tracing::warn!("`palisade keep-drbd` hangs, so the agent kills it and starts it again");
+        tracing::warn!("`palisade keep-drbd` is hung. Killing and restarting it");
         if let Err(reason) = self.kill_all_processes().await {
             tracing::error!("cannot kill `palisade keep-drbd`: {reason}");
         }

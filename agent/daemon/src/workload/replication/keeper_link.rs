@@ -46,7 +46,7 @@ const CHECKPOINTS_MAX: usize = 3;
 const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The longest line that is accepted from the keeper.
 const LINE_BYTES_MAX: usize = 64 * 1024;
-const HUNG_KEEPER_MESSAGE: &str = "the keeper of the replica hangs. `dmesg` shows whether a disk hangs. If none does, kill the process `palisade keep-copy` or `palisade keep-drbd`, and the agent starts it again";
+const HUNG_KEEPER_MESSAGE: &str = "the replica's keeper process is hung. Check `dmesg` for a hung disk. If there is none, kill the process `palisade keep-copy` or `palisade keep-drbd`, and the agent will restart it";
 
 /// The result of a promotion or demotion, as reported by the keeper.
 type CommandResult = Result<(), String>;
@@ -62,9 +62,9 @@ impl From<KeeperCommandError> for String {
     fn from(reason: KeeperCommandError) -> Self {
         match reason {
             KeeperCommandError::Hangs => {
-                "the keeper of the replica hangs, maybe because of the disk".to_owned()
+                "the replica's keeper process is hung, possibly on the disk".to_owned()
             }
-            KeeperCommandError::KeeperExited => "the keeper of the replica has ended".to_owned(),
+            KeeperCommandError::KeeperExited => "the replica's keeper process has exited".to_owned(),
             KeeperCommandError::TookLongerThan(limit) => {
                 format!("this took longer than {} s", limit.as_secs())
             }
@@ -190,7 +190,7 @@ impl KeeperLink {
             if let Err(error) =
                 send(&stream, &ReplicaKeeperCommand::Order(ReplicaOrder::StopReplicating)).await
             {
-                tracing::warn!(socket = %socket.display(), %error, "cannot end the keeper of a replica");
+                tracing::warn!(socket = %socket.display(), %error, "cannot stop a replica's keeper process");
             }
         });
     }
@@ -282,7 +282,7 @@ impl KeeperLink {
                 Ok(stream) => {
                     let result = self.serve_connection(id, &stream, &mut commands, &reports).await;
                     if let Err(error) = result {
-                        tracing::warn!(socket = %self.socket.display(), %error, "the keeper of a replica has ended");
+                        tracing::warn!(socket = %self.socket.display(), %error, "a replica's keeper process has exited");
                     }
                     // Commands that were sent on the closed connection will never be answered.
                     self.state().orders.disconnect();
@@ -315,7 +315,7 @@ impl KeeperLink {
             None => Ok(()),
         };
         if let Err(StartError::NotBegun(reason) | StartError::Failed(reason)) = started {
-            tracing::error!("cannot start the keeper of a replica: {reason}");
+            tracing::error!("cannot start a replica's keeper process: {reason}");
             // Report a missing replica on the keeper's behalf, so that the other hosts do not wait for it.
             if let Some(KeeperLauncher::Dedicated { required_file: Some(file), .. }) = &launcher
                 && file.try_exists().is_ok_and(|exists| !exists)

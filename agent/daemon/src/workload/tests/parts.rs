@@ -211,7 +211,7 @@ fn a_failed_resource_is_stopped_before_its_restart() {
             "the resource was never started on this host"
         );
         let TaskError { reason, state_after } = start(&workload).await.unwrap_err();
-        assert!(reason.contains("/symlink: exit status 5: it cannot run on this host"), "{reason}");
+        assert!(reason.contains("/symlink: exit status 5, so it cannot run on this host"), "{reason}");
         assert_eq!(state_after, ObservedState::Stopped);
         assert_eq!(workload.status().await, ObservedState::Stopped, "another host may start the resource");
     });
@@ -249,7 +249,7 @@ fn two_monitor_timeouts_mark_a_resource_as_failed() {
             matches!(state, ObservedState::Unknown { .. }),
             "a single timeout may be caused by a busy host: {state:?}"
         );
-        let description = "its status program did not end within 0.5 s, 2 times in a row".to_owned();
+        let description = "its status program timed out after 0.5 s, 2 times in a row".to_owned();
         assert_eq!(resource.status().await, ObservedState::PartlyRunning { description });
         assert_eq!(resource.stop().await, Ok(ObservedState::Stopped));
     });
@@ -273,7 +273,7 @@ fn a_stop_request_aborts_a_start_between_two_parts() {
             fs::write(fixture.dir.path().join("disk/go"), "").unwrap();
         };
         let (start_result, ()) = tokio::join!(workload.start(&|_: &str| (), stop_signal), stop);
-        assert!(start_result.unwrap_err().reason.contains("is to stop"));
+        assert!(start_result.unwrap_err().reason.contains("is being stopped"));
         assert_eq!(take_log(&fixture), ["start disk"]);
         assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
     });
