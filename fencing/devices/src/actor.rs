@@ -269,8 +269,8 @@ impl<D: FenceDriver> DeviceTask<D> {
             Ok(
                 DeviceResponse::Acknowledged | DeviceResponse::AlreadyInState | DeviceResponse::Reading(_),
             ) => {
-                let detail = "internal error: the driver of the fence device gave an unexpected answer when \
-                              the agent checked the device";
+                let detail =
+                    "internal error: the fence device's driver gave an unexpected response to a test";
                 Err(DeviceError::MalformedResponse { detail: detail.into() })
             }
             Err(error) => Err(error.clone()),

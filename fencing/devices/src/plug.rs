@@ -203,7 +203,7 @@ impl PlugConfig {
     fn rejection_hint(&self) -> &'static str {
         match self.settings.model {
             PlugModel::Shelly => {
-                "If the plug is a Shelly of the first generation, write `model = \"shelly_gen1\"`. Otherwise, check `model` and `outlet`"
+                "If the plug is a first-generation Shelly, set `model = \"shelly_gen1\"`. Otherwise, check `model` and `outlet`"
             }
             PlugModel::ShellyGen1 => "Check `model` and `outlet`, and that the Shelly is in relay mode",
             PlugModel::Tasmota => {

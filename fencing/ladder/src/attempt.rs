@@ -102,9 +102,9 @@ impl fmt::Display for AttemptFailure {
                 f.write_str("the device accepted the command, but its state could not be read afterwards")
             }
             Self::UnexpectedResponse(response) => {
-                write!(f, "the device gave an answer that does not fit the command: {response:?}")
+                write!(f, "the device gave an unexpected response to the command: {response:?}")
             }
-            Self::Stopped => f.write_str("the command to the device was stopped before it finished"),
+            Self::Stopped => f.write_str("the command to the device was cancelled before it finished"),
         }
     }
 }

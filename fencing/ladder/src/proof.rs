@@ -320,32 +320,32 @@ impl fmt::Display for FenceProof {
                     let answer = if reading.already_off {
                         "reported that it was already off"
                     } else {
-                        "acknowledged the order"
+                        "acknowledged the command"
                     };
                     write!(f, "{separator}device {} {answer}, then reported `off`", reading.device)?;
                 }
                 Ok(())
             }
             ProofEvidence::FoundOff { .. } => {
-                write!(f, "{victim} is off: its power devices have kept reporting `off`")
+                write!(f, "{victim} is off: its fence devices have consistently reported `off`")
             }
             ProofEvidence::Left => write!(f, "{victim} has left the cluster"),
             ProofEvidence::NewIncarnation { new_incarnation } => {
                 write!(
                     f,
-                    "{victim} no longer runs: its machine has restarted, and is now the new member {new_incarnation}"
+                    "{victim} is no longer running: its machine has restarted, and is now the new member {new_incarnation}"
                 )
             }
             ProofEvidence::WatchdogExpired { silent_for, bound } => {
                 write!(
                     f,
-                    "{victim} was reset by its watchdog: the host was silent for {silent_for}, and its watchdog resets a silent host after at most {bound}"
+                    "{victim} was reset by its watchdog: the host was unreachable for {silent_for}, and its watchdog resets it after at most {bound}"
                 )
             }
             ProofEvidence::Operator { stated_by, statement } => {
-                write!(f, "{victim} is dead: {stated_by} confirmed this and stated \"{statement}\"")
+                write!(f, "{victim} is off: {stated_by} confirmed this and stated \"{statement}\"")
             }
-            ProofEvidence::Gossiped { from, .. } => write!(f, "{victim} is dead: {from} has proof of this"),
+            ProofEvidence::Gossiped { from, .. } => write!(f, "{victim} is confirmed off by {from}"),
         }
     }
 }

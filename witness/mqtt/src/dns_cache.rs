@@ -83,7 +83,7 @@ impl DnsCache {
             // A running lookup holds a reference to its entry, so that entry is not evicted.
             let unused_index = entries.iter().position(|entry| Arc::strong_count(entry) == 1);
             entries.remove(
-                unused_index.ok_or_else(|| resolve_error(host, "too many other lookups have not ended"))?,
+                unused_index.ok_or_else(|| resolve_error(host, "too many other lookups are in progress"))?,
             );
         }
         entries.push(Arc::clone(&new_entry));

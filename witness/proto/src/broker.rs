@@ -16,7 +16,7 @@ const UNTRUSTED_CERTIFICATE_HINT: &str = "the broker's certificate is not signed
 const TLS_ERROR_HINTS: [(&str, &str); 9] = [
     (
         "UnsupportedCertVersion",
-        "the broker's certificate is X.509 version 1, which is not supported. Make a new certificate as manual/how-to/broker-with-tls.md shows",
+        "the broker's certificate is X.509 version 1, which is not supported. Create a new certificate as described in manual/how-to/broker-with-tls.md",
     ),
     ("UnknownIssuer", UNTRUSTED_CERTIFICATE_HINT),
     // The certificate was signed by a different CA with the same name.
@@ -58,7 +58,7 @@ impl fmt::Display for BrokerError<'_> {
 pub fn explain_client_cert_error(error: &str) -> Option<&'static str> {
     if error.contains("UnsupportedCertVersion") {
         return Some(
-            "`certificate` is X.509 version 1, which is not supported. Make a new certificate as manual/how-to/broker-with-tls.md shows",
+            "`certificate` is X.509 version 1, which is not supported. Create a new certificate as described in manual/how-to/broker-with-tls.md",
         );
     }
     if error.contains("KeyMismatch") {

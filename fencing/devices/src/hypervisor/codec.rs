@@ -51,9 +51,9 @@ pub(super) enum QmpMessage {
 /// Parses one line from QEMU's monitor.
 pub(super) fn parse_qmp_message(line: &[u8]) -> Result<QmpMessage, String> {
     let mut json: Value = serde_json::from_slice(line)
-        .map_err(|error| format!("the answer of QEMU's monitor is not JSON: {error}"))?;
+        .map_err(|error| format!("the QEMU monitor's response is not JSON: {error}"))?;
     let Some(object) = json.as_object_mut() else {
-        return Err("the answer of QEMU's monitor is not a JSON object".to_owned());
+        return Err("the QEMU monitor's response is not a JSON object".to_owned());
     };
     let id = object.get("id").and_then(Value::as_u64);
 
@@ -142,7 +142,7 @@ fn parse_domain_state(line: &str, dominfo: &str) -> Result<VmState, String> {
         // libvirt's daemon exits after two idle minutes and forgets the reason, which may have been
         // `migrated`.
         ("shut off", "unknown") => VmState::Unknown(format!(
-            "{line}. If the virtual machine does not run on any other hypervisor, start it with `virsh start`"
+            "{line}. If the virtual machine is not running on any other hypervisor, start it with `virsh start`"
         )),
         _ => VmState::Unknown(line.to_owned()),
     };

@@ -61,8 +61,8 @@ const PRIVILEGE_OVER_LIMIT: u8 = 0x81;
 /// The completion codes with which a BMC rejects a command only temporarily.
 const BUSY_CODES: [u8; 3] = [NODE_BUSY, OUT_OF_SPACE, INITIALIZING];
 
-const USE_MAC_HINT: &str = "If this lasts, replace the device's `guid` with `mac`, the MAC address that `ipmitool lan print` shows on the BMC's host";
-const RESTART_BMC_HINT: &str = "If this lasts, restart the BMC with `ipmitool mc reset cold` on its host";
+const USE_MAC_HINT: &str = "If this persists, replace the device's `guid` with `mac`, the MAC address that `ipmitool lan print` shows on the BMC's host";
+const RESTART_BMC_HINT: &str = "If this persists, restart the BMC with `ipmitool mc reset cold` on its host";
 
 /// The driver for a BMC that is controlled over IPMI.
 pub struct IpmiDriver {

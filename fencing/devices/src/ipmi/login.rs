@@ -314,7 +314,7 @@ fn classify_error_status(settings: &Settings, step: LoginStep, code: u8) -> Logi
         (status::INVALID_ROLE | status::UNAUTHORIZED_ROLE, LoginStep::OpenSession) => {
             LoginFailure::Permanent(DeviceError::NoCommonCipher {
                 detail: format!(
-                    "the BMC does not allow {} privilege with cipher suite {suite}: {description}. `ipmitool lan print` shows the limit of each suite",
+                    "the BMC does not allow {} privilege with cipher suite {suite}: {description}. Run `ipmitool lan print` to see the limit of each suite",
                     settings.privilege.name()
                 ),
             })
@@ -324,7 +324,7 @@ fn classify_error_status(settings: &Settings, step: LoginStep, code: u8) -> Logi
         }
         (status::NO_RESOURCES, _) => LoginFailure::Transient(DeviceError::Refused {
             code: format!(
-                "{description}. Its table of sessions is full: find the program that logs in and never out, with `ipmitool session info all` on the BMC's host"
+                "{description}. Its session table is full. Run `ipmitool session info all` on the BMC's host to find the program that is leaking sessions"
             ),
         }),
         // The BMC has dropped the half-open session, because it is restarting or another client took the

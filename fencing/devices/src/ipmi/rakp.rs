@@ -251,10 +251,10 @@ pub(super) fn status_name(status: u8) -> &'static str {
         0x04 => "the BMC does not support the authentication algorithm",
         0x05 => "the BMC does not support the integrity algorithm",
         0x06 => {
-            "the BMC does not support the requested authentication payload. Write another `cipher_suite` for the device"
+            "the BMC does not support the requested authentication payload. Set a different `cipher_suite` for the device"
         }
         0x07 => {
-            "the BMC does not support the requested integrity payload. Write another `cipher_suite` for the device"
+            "the BMC does not support the requested integrity payload. Set a different `cipher_suite` for the device"
         }
         0x08 => "the BMC reports that the session is not active",
         0x09 => "the BMC does not support the requested role",

@@ -189,14 +189,14 @@ pub(super) fn parse_access(output: &str, settings: &Lun) -> Result<LioInitiatorA
     for line in output.lines().filter(|line| !line.trim().is_empty()) {
         if is_complete {
             return Err(format!(
-                "LIO: the answer of the storage host has an unexpected line after the line `end`: {line}"
+                "LIO: the storage host's response has an unexpected line after the line `end`: {line}"
             ));
         }
         match (line, line.split_once(' ')) {
             ("acl", _) => access.mapped_luns = Some(access.mapped_luns.unwrap_or(0)),
             ("lun", _) => {
                 let count = access.mapped_luns.ok_or(
-                    "LIO: the answer of the storage host is not valid, because it names a LUN before the ACL \
+                    "LIO: the storage host's response is not valid, because it names a LUN before the ACL \
                      that the LUN belongs to",
                 )?;
                 access.mapped_luns = Some(count.saturating_add(1));
@@ -215,12 +215,12 @@ pub(super) fn parse_access(output: &str, settings: &Lun) -> Result<LioInitiatorA
                     may_be_omitted || name.eq_ignore_ascii_case(&settings.initiator);
             }
             (_, Some(_) | None) => {
-                return Err(format!("LIO: the answer of the storage host has an unexpected line: {line}"));
+                return Err(format!("LIO: the storage host's response has an unexpected line: {line}"));
             }
         }
     }
     if !is_complete {
-        return Err("LIO: the answer of the storage host is incomplete".to_owned());
+        return Err("LIO: the storage host's response is incomplete".to_owned());
     }
     Ok(access)
 }

@@ -31,7 +31,7 @@ impl HostBlocker for Lun {
     }
 
     fn parse_state(&self, outputs: &[String]) -> Result<InitiatorAccess, String> {
-        let [output] = outputs else { return Err("the answer of the storage host is incomplete".to_owned()) };
+        let [output] = outputs else { return Err("the storage host's response is incomplete".to_owned()) };
         match self.target {
             LunTarget::Tgt => tgt::parse_access(output, self).map(InitiatorAccess::Tgt),
             LunTarget::Lio => lio::parse_access(output, self).map(InitiatorAccess::Lio),

@@ -50,7 +50,7 @@ impl HostBlocker for NftBlocker {
 
     fn parse_state(&self, outputs: &[String]) -> Result<NftTable, String> {
         let [table, flowtables] = outputs else {
-            return Err("the answer of the shell about nftables is incomplete".to_owned());
+            return Err("the nftables output from the remote shell is incomplete".to_owned());
         };
         table::parse_table(table, flowtables, &self.exempt_ports)
     }

@@ -41,7 +41,7 @@ const SLOW_REQUESTS_PER_CHECK: u32 = 3;
 /// The maximum number of systems to examine when searching for the host's system. A blade chassis has a few
 /// dozen systems at most.
 const MAX_SYSTEMS: usize = 64;
-const RESTART_BMC_HINT: &str = "If this lasts, restart the BMC";
+const RESTART_BMC_HINT: &str = "If this persists, restart the BMC";
 const UPDATE_BMC_HINT: &str = "Update the BMC's firmware, or fence the host with `kind = \"ipmi\"`";
 
 /// Returns whether the response to a power command suggests that the service has forgotten the session. Some

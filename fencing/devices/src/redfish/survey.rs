@@ -103,13 +103,13 @@ impl RedfishAnswers {
 fn reset_action_warning(system: &ComputerSystem) -> Option<&'static str> {
     match &system.reset_action {
         Some(reset) if !reset.target.starts_with(PLACEHOLDER_SYSTEM_PATH) => {
-            Some("its action to switch the power does not lie below the system, so Palisade does not use it")
+            Some("its power action is outside the system's path, so Palisade does not use it")
         }
         Some(reset) if reset.allowed_types.is_none() => Some(
-            "it does not list the ways in which it can switch, so only a fence shows whether it accepts ForceOff",
+            "it does not list its reset types, so only a real fence will show whether it accepts ForceOff",
         ),
         Some(reset) if reset.allows("ForceOff") => None,
-        Some(_) | None => Some("it does not offer ForceOff now"),
+        Some(_) | None => Some("it does not currently offer ForceOff"),
     }
 }
 

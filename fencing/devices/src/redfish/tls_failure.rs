@@ -9,7 +9,7 @@ use rustls::{AlertDescription, CertificateError, PeerIncompatible};
 
 use crate::text::sanitize;
 
-const NEW_CERTIFICATE_HINT: &str = "Give the BMC a new certificate of version 3 with an RSA key of 2048 bits";
+const NEW_CERTIFICATE_HINT: &str = "Give the BMC a new X.509 version 3 certificate with a 2048-bit RSA key";
 const REPLACE_CA_HINT: &str = "If the certificate was renewed, compare it with the one on the BMC's web page, save it in the file that `ca` names, and run `palisade push`";
 
 /// Returns the error for a failed handshake. At this point, no request and no password has been sent.
@@ -52,7 +52,7 @@ fn explain_tls_error(error: Option<&rustls::Error>, message: String) -> DeviceEr
         Some(rustls::Error::InvalidCertificate(CertificateError::Other(cause)))
             if cause.to_string().contains("UnsupportedCertVersion") =>
         {
-            outdated_service(&message, "has a certificate of X.509 version 1", NEW_CERTIFICATE_HINT)
+            outdated_service(&message, "has an X.509 version 1 certificate", NEW_CERTIFICATE_HINT)
         }
         // A self-signed certificate causes this error if the setting `ca` does not contain that exact
         // certificate.
@@ -114,11 +114,11 @@ mod tests {
         for (certificate_error, expected_prefix) in [
             (
                 not_yet_valid,
-                "TLS: this host's clock says 2000-01-01 00:10 UTC, but the certificate of the other side is valid only from 2026-01-01 00:00 UTC. ",
+                "TLS: this host's clock says 2000-01-01 00:10 UTC, but the peer's certificate is valid only from 2026-01-01 00:00 UTC. ",
             ),
             (
                 expired,
-                "TLS: this host's clock says 2040-01-01 00:00 UTC, but the certificate of the other side has expired on 2026-01-01 00:00 UTC. ",
+                "TLS: this host's clock says 2040-01-01 00:00 UTC, but the peer's certificate expired on 2026-01-01 00:00 UTC. ",
             ),
         ] {
             let tls_error = rustls::Error::InvalidCertificate(certificate_error);

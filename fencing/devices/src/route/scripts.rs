@@ -44,7 +44,7 @@ impl HostBlocker for Route {
 
     fn parse_state(&self, outputs: &[String]) -> Result<RoutingState, String> {
         let [rules, routes, lookups, rp_filters, flowtables] = outputs else {
-            return Err("the answer of the shell about the routes is incomplete".to_owned());
+            return Err("the routing output from the remote shell is incomplete".to_owned());
         };
         table::parse_routing(rules, routes, lookups, rp_filters, flowtables)
     }

@@ -27,7 +27,7 @@ const MAX_ATTEMPTS: u32 = 8;
 const MIN_KERNEL_TIMEOUT: Duration = Duration::from_secs(30);
 
 const ATTEMPTS_EXHAUSTED: &str =
-    "the disk did not carry out the command: at each attempt, the disk was busy or reported another event";
+    "the disk did not carry out the command: on each attempt, the disk was busy or reported another event";
 
 /// Converts the timeout of a command to the value for the kernel, in milliseconds.
 pub(super) fn kernel_timeout_ms(timeout: Duration) -> u32 {

@@ -119,7 +119,7 @@ fn ioctl_error(name: &str, errno: Errno) -> DeviceError {
     }
 
     let reason = if errno == Errno::EINTR {
-        "the command was cancelled, because the controller does not answer or is being reset"
+        "the command was cancelled, because the controller is not responding or is being reset"
     } else if errno == Errno::EAGAIN {
         "no path to the disk works"
     } else {

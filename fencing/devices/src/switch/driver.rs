@@ -241,7 +241,7 @@ async fn set_admin_status(
     }
     Err(DeviceError::MalformedResponse {
         detail: format!(
-            "SNMP: the switch did not answer the command, although the command was sent {MAX_SET_TRANSMISSIONS} times"
+            "SNMP: the switch did not answer the command, which was sent {MAX_SET_TRANSMISSIONS} times"
         ),
     })
 }

@@ -184,7 +184,7 @@ impl<'a> SnmpSession<'a> {
             }
         }
         Err(malformed_response(
-            "the switch keeps rejecting the time in the SNMPv3 requests, although the switch itself has just reported that time",
+            "the switch keeps rejecting the time in the SNMPv3 requests, although it has just reported that time",
         ))
     }
 
@@ -373,7 +373,7 @@ fn report_error(kind: UsmReportKind) -> DeviceError {
             "the switch rejected the time in the SNMPv3 request. The switch may have just restarted",
         ),
         UsmReportKind::UnknownEngine => malformed_response(
-            "the switch rejected the SNMPv3 engine ID that the switch itself has just reported. The switch may have just restarted",
+            "the switch rejected the SNMPv3 engine ID that it has just reported. The switch may have just restarted",
         ),
         UsmReportKind::UnknownUser => login_refused("the check of the user name"),
         UsmReportKind::WrongDigest => {

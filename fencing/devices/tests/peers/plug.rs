@@ -206,7 +206,10 @@ async fn first_generation_shelly_is_recognised_and_switched() {
         _ => HttpResponse::new(404, "Not Found"),
     });
     let failure = check_path(&device_access(address, "model = \"shelly\"")).await.unwrap_err();
-    assert!(failure.to_string().contains("first generation, write `model = \"shelly_gen1\"`"), "{failure}");
+    assert!(
+        failure.to_string().contains("first-generation Shelly, set `model = \"shelly_gen1\"`"),
+        "{failure}"
+    );
     let device_access = device_access(address, "model = \"shelly_gen1\"\npassword = { file = \"/p\" }");
     assert_eq!(check_path(&device_access).await, Ok(DeviceReading::On));
     let sender = FenceSender {

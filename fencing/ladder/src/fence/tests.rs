@@ -69,7 +69,7 @@ fn an_acknowledged_order_and_an_off_reading_yield_a_proof() {
     assert!(proof.proves_death() && proof.counts_against_budget());
     assert_eq!(
         proof.to_string(),
-        "2/0505050505050505 is off: device 1 acknowledged the order, then reported `off`"
+        "2/0505050505050505 is off: device 1 acknowledged the command, then reported `off`"
     );
     assert!(fence.is_done() && fence.poll_order(Time(30)).is_none());
 }
@@ -139,7 +139,7 @@ fn the_kind_of_proof_matches_the_effect_of_the_devices() {
         let Some(FenceOutcome::Proven(proof)) = fence.poll_outcome() else { panic!() };
         assert_eq!((proof.kind(), proof.proves_death(), proof.counts_against_budget()), (kind, false, true));
         assert!(
-            proof.to_string().contains(": device 1 acknowledged the order, then reported `off`, device 2"),
+            proof.to_string().contains(": device 1 acknowledged the command, then reported `off`, device 2"),
             "{proof}"
         );
     }

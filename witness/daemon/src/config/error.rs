@@ -119,7 +119,7 @@ impl ConfigSource<'_> {
         } else if parser_message == super::file_location::INLINE_SECRET_ERROR {
             (parser_message.to_owned(), None)
         } else {
-            ("this line is not written correctly".to_owned(), Some(key))
+            ("this line has a syntax error".to_owned(), Some(key))
         }
     }
 

@@ -72,7 +72,7 @@ impl RawSecretLocation {
             (None, Some(name)) if !name.is_empty() && !name.contains('/') && name != ".." => {
                 Ok(FileLocation::Credential(name))
             }
-            (None, Some(_)) => Err("`credential` is not a valid name of a credential".to_owned()),
+            (None, Some(_)) => Err("`credential` is not a valid credential name".to_owned()),
             (Some(_), Some(_)) | (None, None) => {
                 Err("a secret needs exactly one of `file` and `credential`".to_owned())
             }

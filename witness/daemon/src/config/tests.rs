@@ -115,7 +115,7 @@ fn each_mistake_is_reported_with_its_line_and_column() {
         ),
         (
             ("{ file = \"DIR/password\" }", "7".into()),
-            "line 3, column 12: this line is not written correctly. Write a line such as password = { file = \"/etc/palisade/mqtt.pass\" }",
+            "line 3, column 12: this line has a syntax error. Write a line such as password = { file = \"/etc/palisade/mqtt.pass\" }",
         ),
         (
             ("edge-a", "Edge A".into()),
@@ -149,13 +149,13 @@ fn each_mistake_is_reported_with_its_line_and_column() {
         ),
         (
             (keys_line, "keys = [ { id = 1, credential = \"../x\" } ]".into()),
-            "line 6, column 10: `credential` is not a valid name of a credential",
+            "line 6, column 10: `credential` is not a valid credential name",
         ),
         (("id = 2", "id = 1".into()), "line 11, column 8: two keys have the id 1. Give each key its own id"),
         (("id = 2", "id = 256".into()), "line 12, column 10: this number must be from 0 to 255"),
         (
             ("\"1s\"", "1000".into()),
-            "line 7, column 9: this line is not written correctly. Write a line such as lease = \"1s\"",
+            "line 7, column 9: this line has a syntax error. Write a line such as lease = \"1s\"",
         ),
         (
             ("\"1s\"", "\"1000\"".into()),
@@ -177,7 +177,7 @@ fn each_mistake_is_reported_with_its_line_and_column() {
         (("hosts = 4", "hosts = 33".into()), "line 15, column 9: `hosts` must be 1 to 32"),
         (
             ("hosts = 4", "hosts = ".into()),
-            "line 15, column 9: this line is not written correctly. Write a line such as hosts = 3",
+            "line 15, column 9: this line has a syntax error. Write a line such as hosts = 3",
         ),
         (
             ("hosts = 4", "hots = 4".into()),
@@ -185,15 +185,15 @@ fn each_mistake_is_reported_with_its_line_and_column() {
         ),
         (
             ("hosts = 4", "hosts = \"4\"".into()),
-            "line 15, column 9: this line is not written correctly. Write a line such as hosts = 3",
+            "line 15, column 9: this line has a syntax error. Write a line such as hosts = 3",
         ),
         (
             ("name = \"edge-a\"", "name = edge-a".into()),
-            "line 5, column 8: this line is not written correctly. Write a line such as name = \"edge-a\"",
+            "line 5, column 8: this line has a syntax error. Write a line such as name = \"edge-a\"",
         ),
         (
             ("name = \"edge-a\"", "name: \"edge-a\"".into()),
-            "line 5, column 7: this line is not written correctly. Write a line such as name = \"edge-a\"",
+            "line 5, column 7: this line has a syntax error. Write a line such as name = \"edge-a\"",
         ),
         (
             ("[[cluster]]", "[cluster]".into()),
@@ -205,12 +205,12 @@ fn each_mistake_is_reported_with_its_line_and_column() {
         ),
         (
             ("mqtt://127", "mqtt://u:hunter2@127".into()),
-            "line 1, column 10: the broker's address cannot contain a user name or a password. Write `username` and `password` in lines of their own",
+            "line 1, column 10: the broker's address cannot contain a user name or a password. Write `username` and `password` on separate lines",
         ),
         (("DIR/password", "hunter2".into()), "line 3, column 12: `file` is not an absolute path"),
         (
             ("{ file = \"DIR/password\" }", "hunter2".into()),
-            "line 3, column 12: this line is not written correctly. Write a line such as password = { file = \"/etc/palisade/mqtt.pass\" }",
+            "line 3, column 12: this line has a syntax error. Write a line such as password = { file = \"/etc/palisade/mqtt.pass\" }",
         ),
     ];
     for ((from, to), expected) in cases {
@@ -268,7 +268,7 @@ fn an_invalid_cluster_file_is_skipped_and_its_error_shows_no_key() {
             "e",
             &format!("name = \"e\"\nkeys = \"{key}\"\n"),
             0o600,
-            "line 2, column 8: this line is not written correctly. Write a line such as keys = [ { id = 1, file = \"/etc/palisade/edge-a.key\" } ]",
+            "line 2, column 8: this line has a syntax error. Write a line such as keys = [ { id = 1, file = \"/etc/palisade/edge-a.key\" } ]",
         ),
         (
             "f",

@@ -45,7 +45,7 @@ pub(super) fn parse_drift(text: &str) -> Result<ClockDrift, String> {
 pub(super) fn parse_broker_address(text: &str) -> Result<BrokerAddress, String> {
     if text.contains('@') {
         // SAFE-6: this message does not quote the text, which may contain a password.
-        return Err("the broker's address cannot contain a user name or a password. Write `username` and `password` in lines of their own".to_owned());
+        return Err("the broker's address cannot contain a user name or a password. Write `username` and `password` on separate lines".to_owned());
     }
     let invalid_address = || {
         format!(

@@ -42,11 +42,11 @@ impl fmt::Display for CertificateValidityError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let clock = UtcDateTime(self.clock_s);
         let limit = UtcDateTime(self.limit_s);
-        write!(f, "this host's clock says {clock}, but the certificate of the other side ")?;
+        write!(f, "this host's clock says {clock}, but the peer's certificate ")?;
         if self.is_not_yet_valid {
             write!(f, "is valid only from {limit}. Set the clock, and check chrony or systemd-timesyncd")
         } else {
-            write!(f, "has expired on {limit}. Renew the certificate, or set the clock if it is wrong")
+            write!(f, "expired on {limit}. Renew the certificate, or set the clock if it is wrong")
         }
     }
 }

@@ -41,7 +41,7 @@ pub(super) fn not_reserved(lun: &str, unregistered: &[&str]) -> DeviceError {
     };
     let detail = format!(
         "{lun} is not reserved, so even a fenced host could write to it. The agents reserve it once each member has registered{unregistered_note}. \
-         If this lasts, run `systemctl stop palisade`, then `systemctl start palisade` on one host after the other"
+         If this persists, run `systemctl stop palisade`, then `systemctl start palisade` on one host at a time"
     );
     DeviceError::NotReserved { detail }
 }
