@@ -131,12 +131,12 @@ impl fmt::Display for DrbdStateError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotLoaded => f.write_str(
-                "the kernel module of DRBD is not loaded. Run `modprobe drbd`. If this kernel has no such module, install it or boot the previous kernel",
+                "the DRBD kernel module is not loaded. Run `modprobe drbd`. If this kernel has no such module, install it or boot the previous kernel",
             ),
             Self::Unreadable(reason) => write!(f, "cannot read the state of DRBD from {PROC}/drbd: {reason}"),
             Self::Unsupported(version) => write!(
                 f,
-                "Palisade supports DRBD 8.4, which is part of Linux, and this host has another module (version: {version}). Remove the package of that module, such as drbd-dkms, or use shared storage"
+                "Palisade supports DRBD 8.4, which is part of Linux, but this host has another module (version: {version}). Remove the package that provides it, such as drbd-dkms, or use shared storage"
             ),
         }
     }

@@ -53,7 +53,7 @@ impl PgCluster {
     pub fn read_control_data(&self, data: &Path) -> Result<ControlData, String> {
         let text = run_for_output(self.command("pg_controldata")?.arg("--pgdata").arg(data))?;
         ControlData::parse(&text)
-            .ok_or_else(|| format!("pg_controldata has printed unknown lines about {}", data.display()))
+            .ok_or_else(|| format!("pg_controldata printed unexpected output for {}", data.display()))
     }
 }
 

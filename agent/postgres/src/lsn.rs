@@ -30,7 +30,7 @@ impl FromStr for Lsn {
         let position = text
             .split_once('/')
             .and_then(|(high, low)| Some(Self(parse_half(high)? << 32 | parse_half(low)?)));
-        position.ok_or_else(|| format!("PostgreSQL has returned {text:?} instead of a position in its WAL"))
+        position.ok_or_else(|| format!("PostgreSQL returned {text:?} instead of a WAL position"))
     }
 }
 

@@ -78,7 +78,7 @@ impl AgentLink {
 /// Creates a socket that only root can open. Fails if another process is listening at `path`.
 pub(crate) fn bind(path: &Path) -> Result<UnixListener, String> {
     if UnixStream::connect(path).is_ok() {
-        return Err(format!("{}: another program already keeps this replica", path.display()));
+        return Err(format!("{}: another process is already managing this replica", path.display()));
     }
 
     drop(DatalessFile.remove(path));
@@ -128,7 +128,7 @@ fn forward_commands(stream: UnixStream, events: &Sender<AgentEvent>, agent: &Age
                     return;
                 }
             }
-            Err(error) => eprintln!("the agent has sent a message that this program does not know: {error}"),
+            Err(error) => eprintln!("the agent sent a message that this program does not recognise: {error}"),
         }
     }
 }

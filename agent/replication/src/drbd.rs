@@ -203,7 +203,8 @@ impl DrbdReplica {
         let mut peers = settings.hosts.iter().filter(|(host, _)| **host != settings.local_host);
         match (peers.next(), peers.next()) {
             (Some((host, peer)), None) => Ok((*host, peer.name.clone())),
-            _ => Err("DRBD 8.4 connects two hosts: write two hosts into `hosts` of the workload".to_owned()),
+            _ => Err("DRBD 8.4 replicates between two hosts. List exactly two in the workload's `hosts`"
+                .to_owned()),
         }
     }
 
@@ -337,7 +338,7 @@ impl ReplicaStore for DrbdReplica {
             }
             DiskState::Absent | DiskState::Inconsistent | DiskState::Outdated | DiskState::Unknown => {
                 return Err(format!(
-                    "the disk of DRBD resource {name} on this host is not complete. Connect both hosts first, and see `cat /proc/drbd`"
+                    "the disk of DRBD resource {name} on this host is not in sync. Connect both hosts first, and check `cat /proc/drbd`"
                 ));
             }
         }
@@ -435,14 +436,14 @@ impl ReplicaStore for DrbdReplica {
         let name = &self.resource.name;
         let state = self.resource.state()?.ok_or_else(|| format!("DRBD resource {name} is not up"))?;
         if state.disk <= DiskState::Inconsistent {
-            return Err(format!("the disk of DRBD resource {name} is not complete on this host"));
+            return Err(format!("the disk of DRBD resource {name} is not in sync on this host"));
         }
 
         let is_loss_accepted = std::mem::take(&mut self.is_loss_accepted)
             && self.writes_wait_for.as_ref().is_some_and(Vec::is_empty);
         if state.disk == DiskState::Outdated && !is_loss_accepted {
             return Err(format!(
-                "DRBD knows that the disk of resource {name} lacks writes on this host. Start the other host, or accept the loss by `palisade workload start` with --accept-loss"
+                "the disk of DRBD resource {name} is missing writes on this host. Start the other host, or accept the data loss by running `palisade workload start` with --accept-loss"
             ));
         }
 
@@ -472,7 +473,7 @@ impl ReplicaStore for DrbdReplica {
         // SAFE-1: a promotion that is still running could make the resource primary after it has been
         // reported as stopped.
         if self.promotion.as_mut().is_some_and(|promotion| !promotion.stop_and_wait(PROMOTION_EXIT_TIMEOUT)) {
-            return Err(format!("`drbdadm primary {}` does not end. See `dmesg`", self.resource.name));
+            return Err(format!("`drbdadm primary {}` is hung. See `dmesg`", self.resource.name));
         }
         self.promotion = None;
 

@@ -26,7 +26,7 @@ use crate::keeper::POLL_INTERVAL;
 /// How long the test write may take. This can be short, because the test runs only after the database has
 /// been unable to write for much longer.
 pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
-const HUNG_DISK_MESSAGE: &str = "the disk of the data does not answer. The database was killed, and does not start on this host meanwhile. `dmesg` may show why";
+const HUNG_DISK_MESSAGE: &str = "the data disk is not responding. The database was killed, and will not start on this host until the disk responds. See `dmesg`";
 
 /// A disk on which a test write has not finished yet.
 pub(crate) struct HungDisk {
@@ -69,7 +69,7 @@ impl HungDisk {
     ) -> VecDeque<AgentEvent> {
         let problem = Some(HUNG_DISK_MESSAGE.to_owned());
         let details = ReplicaDetails {
-            activity: "waits for its disk".to_owned(),
+            activity: "is waiting for its disk".to_owned(),
             problem: problem.clone(),
             takeover_obstacle: problem,
             version: Some(VERSION.to_owned()),

@@ -155,7 +155,7 @@ pub fn stop_keepers() -> Result<(), String> {
             .and_then(|mut keeper| writeln!(keeper, "{order}"))
             .map_err(files::with_path(&socket))?;
         if !wait::until_true(KEEPER_EXIT_TIMEOUT, keeper::POLL_INTERVAL, || !has_keeper(cluster)) {
-            return Err(format!("the keeper of PostgreSQL {cluster} has not ended"));
+            return Err(format!("the keeper process of PostgreSQL {cluster} has not exited"));
         }
     }
     Ok(())
@@ -179,7 +179,7 @@ fn supervise(keeper: &mut Command, socket: &Path) -> Result<ExitCode, String> {
                 .map(|()| ExitCode::SUCCESS)
                 .map_err(|error| error.to_string());
         }
-        eprintln!("the keeper of the replica has ended and starts again: {status}");
+        eprintln!("the replica's keeper process exited, and is being restarted: {status}");
         pause(RESTART_DELAY);
     }
 }

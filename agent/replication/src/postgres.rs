@@ -162,7 +162,7 @@ impl PostgresKeeper {
         let hang_timeout = primary::hang_timeout(&self.state_machine.settings);
         if self.primary.is_some() && self.server.detect_hung_disk(SyncSet::default(), hang_timeout).is_some()
         {
-            self.kill_primary("its disk does not answer");
+            self.kill_primary("its disk is not responding");
             if self.hung_disk.is_some() {
                 return Ok(());
             }

@@ -147,7 +147,7 @@ impl ScriptedReplica {
             (0, output) => Ok((true, output)),
             (EXIT_STOPPED, output) => Ok((false, output)),
             (status, _) => Err(format!(
-                "{}: exit status {status}, so nobody knows whether the data accepts writes on this host",
+                "{}: exit status {status}, so it is unknown whether the data accepts writes on this host",
                 argv.join(" ")
             )),
         }
@@ -173,7 +173,7 @@ impl ScriptedReplica {
         if !self.may_replace_data && (was_primary || file.state != ReplicaState::Usable) {
             // The data may have writes that the new primary lacks, or may be unrelated to that primary's
             // data.
-            "waits until the data on this host may be replaced".clone_into(&mut self.details.activity);
+            "is waiting until the data on this host may be replaced".clone_into(&mut self.details.activity);
             self.request_reinitialisation(agent);
             return Ok(());
         }
@@ -193,7 +193,7 @@ impl ScriptedReplica {
         };
         environment.insert("PALISADE_KEEP_AS", keep_as);
 
-        let activity = format!("copies from {}", primary_host.name);
+        let activity = format!("is copying from {}", primary_host.name);
         let pid = self.follow.insert(program::start(&self.programs.follow, &environment)?).id();
         self.details.activity = activity;
         if let Some(pid_file) = &self.follow_pid_file {
@@ -205,7 +205,7 @@ impl ScriptedReplica {
     /// Starts `follow` when it is due, and handles its exit.
     fn poll_follow(&mut self, agent: &AgentLink) -> Result<(), String> {
         let Some(primary) = self.followed_host else {
-            "waits for a primary".clone_into(&mut self.details.activity);
+            "is waiting for a primary".clone_into(&mut self.details.activity);
             return Ok(());
         };
         let Some(running) = &mut self.follow else {
@@ -341,7 +341,7 @@ fn parse_settings(settings: &str) -> Result<CustomReplica, String> {
 }
 
 fn describe_exit(argv: &[String], status: i32) -> String {
-    format!("{}: exit status {status}. `journalctl -u 'palisade*'` may show why", argv.join(" "))
+    format!("{}: exit status {status}. See `journalctl -u 'palisade*'`", argv.join(" "))
 }
 
 impl ReplicaStore for ScriptedReplica {
@@ -388,7 +388,7 @@ impl ReplicaStore for ScriptedReplica {
             }
             ReplicaOrder::WaitForStandbys { .. } => {
                 return Err(format!(
-                    "the data in {} does not wait for its replicas. To accept the loss, use `palisade workload start` with --accept-loss",
+                    "the data in {} does not wait for its replicas. To accept the data loss, run `palisade workload start` with --accept-loss",
                     self.programs.folder
                 ));
             }
@@ -446,7 +446,7 @@ impl ReplicaStore for ScriptedReplica {
             Ok(0) => match self.accepts_writes() {
                 Ok(true) => Ok(()),
                 Ok(false) => Err(format!(
-                    "{} has ended without an error, but the data accepts no writes, says {}",
+                    "{} succeeded, but the data does not accept writes, according to {}",
                     self.programs.promote.join(" "),
                     self.programs.state.join(" ")
                 )),
@@ -467,7 +467,7 @@ impl ReplicaStore for ScriptedReplica {
         let argv = &self.programs.stop;
         match program::run(argv, &self.environment(), STOP_TIMEOUT)? {
             (0, _) if self.accepts_writes()? => Err(format!(
-                "{} has ended without an error, but the data still accepts writes, says {}",
+                "{} succeeded, but the data still accepts writes, according to {}",
                 argv.join(" "),
                 self.programs.state.join(" ")
             )),

@@ -63,10 +63,10 @@ pub fn stop(cluster: &PgCluster) -> Result<(), String> {
     }
 
     let reason = match stop_result {
-        Ok(_) => "its process is still there".to_owned(),
+        Ok(_) => "its process is still running".to_owned(),
         Err(error) => error.into(),
     };
-    Err(format!("PostgreSQL {cluster} does not stop: {reason}"))
+    Err(format!("PostgreSQL {cluster} failed to stop: {reason}"))
 }
 
 /// Starts the cluster directly with `pg_ctlcluster`, without involving the agent.
@@ -81,7 +81,7 @@ pub fn start(cluster: &PgCluster) -> Result<(), String> {
 
     let logged_error = cluster.data_dir().ok().and_then(|data_dir| cluster.last_error(&data_dir));
     let reason = logged_error.or(start_result.err().map(String::from));
-    Err(format!("PostgreSQL {cluster} does not start: {}", reason.unwrap_or_default()))
+    Err(format!("PostgreSQL {cluster} failed to start: {}", reason.unwrap_or_default()))
 }
 
 fn pg_ctlcluster(cluster: &PgCluster) -> Command {

@@ -81,14 +81,14 @@ impl MajorUpgrade {
         let PgCluster { version, name } = new;
         if new.exists() {
             return Err(format!(
-                "a PostgreSQL cluster {new} exists already. If you do not need its data, run `pg_dropcluster --stop {version} {name}`"
+                "a PostgreSQL cluster {new} already exists. If you do not need its data, run `pg_dropcluster --stop {version} {name}`"
             ));
         }
         if new.config_folder().exists() {
             // `pg_dropcluster` leaves the files that it does not know.
             let folder = new.config_folder();
             return Err(format!(
-                "the folder {} is left from an earlier cluster. Remove it",
+                "the folder {} is left over from an earlier cluster. Remove it",
                 folder.display()
             ));
         }
@@ -157,7 +157,7 @@ impl MajorUpgrade {
         let Some(record) = self.find_record()? else { return Ok(()) };
         if record.is_reserved {
             return Err(format!(
-                "PostgreSQL {new} may be in use, so it stays. To return to the previous version, run `palisade replica upgrade back {workload}`"
+                "PostgreSQL {new} may be in use, so it was kept. To return to the previous version, run `palisade replica upgrade back {workload}`"
             ));
         }
 
@@ -227,7 +227,7 @@ pub fn wait_until_stopped(cluster: &PgCluster) -> Result<(), String> {
     let has_stopped =
         || !crate::has_keeper(cluster) && cluster.is_running().is_ok_and(|is_running| !is_running);
     if !wait::until_true(STOP_TIMEOUT, POLL_INTERVAL, has_stopped) {
-        return Err(format!("PostgreSQL {cluster} has not stopped. Its log in /var/log/postgresql says why"));
+        return Err(format!("PostgreSQL {cluster} has not stopped. See its log in /var/log/postgresql"));
     }
     become_data_owner()?;
 

@@ -83,7 +83,7 @@ impl DrbdReplica {
         let was_following_primary =
             last_state.is_some_and(|state| !state.is_primary && state.peer_is_primary);
         self.has_missed_writes |= was_following_primary;
-        "waits for its disk".clone_into(&mut self.details.activity);
+        "is waiting for its disk".clone_into(&mut self.details.activity);
         let attach_result = if Instant::now() < self.next_attempt_at { Ok(()) } else { self.try_to_attach() };
         attach_result.and(self.report_disk(DiskState::Absent, agent))
     }
@@ -145,7 +145,7 @@ impl DrbdReplica {
             let disks = self.resource.backing_disks();
             let name = &self.resource.name;
             self.disk_problem = Some(format!(
-                "the disk {disks} has failed, and the workload moves as soon as the other host can run it. Then repair the disk, or replace it and run `drbdadm create-md {name}`"
+                "the disk {disks} has failed. The workload will move as soon as the other host can run it. Then repair the disk, or replace it and run `drbdadm create-md {name}`"
             ));
         }
         // Report first. The replica file may be on a disk with the same failed controller, so writing it

@@ -36,7 +36,7 @@ impl DrbdReplica {
         let is_synced_standby =
             state.is_some_and(|state| state.is_in_sync() && state.peer_is_primary && !state.is_primary);
         if !is_synced_standby {
-            return Err("it is not a complete standby that is connected to its primary".to_owned());
+            return Err("it is not a standby that is in sync and connected to its primary".to_owned());
         }
 
         self.writes_wait_for = None;
@@ -86,7 +86,7 @@ impl DrbdReplica {
         if state.connection == ConnectionState::Connected {
             self.fence_handlers.record_connected(now);
         }
-        "is open for a guest that migrates to this host".clone_into(&mut self.details.activity);
+        "is open for a VM that is migrating to this host".clone_into(&mut self.details.activity);
     }
 
     /// Assumes that two primaries are allowed whenever the connection has just been lost.

@@ -112,9 +112,9 @@ impl DrbdReplica {
 /// Describes what the primary is doing, for the status display.
 fn describe_activity(state: ResourceState, peer_name: &str) -> String {
     if !state.is_primary {
-        format!("becomes the primary when the cluster knows what the replica on {peer_name} is worth")
+        format!("will become the primary once the cluster knows the state of the replica on {peer_name}")
     } else if state.is_io_frozen {
-        format!("is the primary. Its writes wait until {peer_name} is connected or confirmed off")
+        format!("is the primary. Writes are blocked until {peer_name} is connected or confirmed off")
     } else if state.depends_on_peer() {
         format!("is the primary, and reads and writes the disk of {peer_name}")
     } else {

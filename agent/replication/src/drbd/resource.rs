@@ -116,7 +116,7 @@ impl DrbdResource {
     fn describe_demotion_error(&self, minor: u32, error: &ProgramError) -> String {
         if messages::is_device_in_use(&error.to_string()) {
             format!(
-                "another program has /dev/drbd{minor} open. `fuser -v /dev/drbd{minor}` and `lsblk /dev/drbd{minor}` name it"
+                "another program has /dev/drbd{minor} open. Run `fuser -v /dev/drbd{minor}` and `lsblk /dev/drbd{minor}` to find it"
             )
         } else {
             format!("DRBD resource {}: {error}", self.name)
@@ -168,7 +168,7 @@ impl DrbdResource {
         match TcpListener::bind(address) {
             Ok(_) => Ok(()),
             Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => Err(format!(
-                "another program uses TCP port {}, which DRBD needs. `ss -tanp` names that program",
+                "another program uses TCP port {}, which DRBD needs. Run `ss -tanp` to find it",
                 address.port()
             )),
             Err(error) => {

@@ -21,22 +21,22 @@ pub(super) fn check(
     };
 
     if host_count != 2 {
-        return Err(format!("its configuration names {host_count} hosts, and DRBD 8.4 connects two"));
+        return Err(format!("its configuration names {host_count} hosts, but DRBD 8.4 supports only two"));
     }
     if option("fencing") != Some("resource-and-stonith") {
         return Err(
-            "without its replica, DRBD would go on writing at once. Write `fencing resource-and-stonith;` into the section `disk`".to_owned(),
+            "DRBD would keep writing when it loses its peer. Add `fencing resource-and-stonith;` to the `disk` section".to_owned(),
         );
     }
     // The dry run quotes the space for the shell.
     if !handler_command.replace('\\', "").contains(FENCE_PEER_COMMAND) {
         return Err(format!(
-            "DRBD does not ask Palisade before it goes on without its replica. Write `fence-peer \"/usr/bin/{FENCE_PEER_COMMAND}\";` into the section `handlers`"
+            "DRBD does not ask Palisade before it continues without its peer. Add `fence-peer \"/usr/bin/{FENCE_PEER_COMMAND}\";` to the `handlers` section"
         ));
     }
     if boot_commands.contains(" primary ") {
         return Err(
-            "DRBD promotes it at boot. Remove `become-primary-on` from the section `startup`".to_owned()
+            "DRBD promotes it at boot. Remove `become-primary-on` from the `startup` section".to_owned()
         );
     }
 
@@ -45,14 +45,14 @@ pub(super) fn check(
         ("protocol", "C", "DRBD would acknowledge writes that only one host has"),
         ("allow-two-primaries", "no", "two hosts could write at the same time"),
         ("on-congestion", "block", "DRBD would acknowledge writes that only one host has"),
-        ("after-sb-0pri", "disconnect", "DRBD would choose by itself which data is lost"),
-        ("after-sb-1pri", "disconnect", "DRBD would choose by itself which data is lost"),
-        ("after-sb-2pri", "disconnect", "DRBD would choose by itself which data is lost"),
-        ("rr-conflict", "disconnect", "DRBD would choose by itself which data is lost"),
+        ("after-sb-0pri", "disconnect", "DRBD would decide on its own which data to discard"),
+        ("after-sb-1pri", "disconnect", "DRBD would decide on its own which data to discard"),
+        ("after-sb-2pri", "disconnect", "DRBD would decide on its own which data to discard"),
+        ("rr-conflict", "disconnect", "DRBD would decide on its own which data to discard"),
     ] {
         if let Some(value) = option(name).filter(|value| *value != safe_value) {
             return Err(format!(
-                "with `{name} {value}`, {risk}. Remove this setting from the section `net` of the resource or of `common`"
+                "with `{name} {value}`, {risk}. Remove this setting from the `net` section of the resource or of `common`"
             ));
         }
     }

@@ -37,17 +37,19 @@ impl DrbdReplica {
         }
 
         if self.followed_host.is_none() {
-            "waits for a primary".clone_into(&mut self.details.activity);
+            "is waiting for a primary".clone_into(&mut self.details.activity);
             return Ok(());
         }
 
         let (_, primary_name) = self.peer_host()?;
         self.details.activity = match state.connection {
             ConnectionState::Connected if state.disk <= DiskState::Inconsistent => {
-                format!("is synchronised with {primary_name}")
+                format!("is synchronising with {primary_name}")
             }
             ConnectionState::Connected => format!("follows {primary_name}"),
-            ConnectionState::StandAlone | ConnectionState::Connecting => format!("waits for {primary_name}"),
+            ConnectionState::StandAlone | ConnectionState::Connecting => {
+                format!("is waiting for {primary_name}")
+            }
         };
 
         if state.connection == ConnectionState::Connected {
@@ -89,7 +91,7 @@ impl DrbdReplica {
         } else {
             let (_, primary_name) = self.peer_host()?;
             self.details.problem = Some(format!(
-                "DRBD does not synchronise this disk, and `dmesg` says why. The disk may have acknowledged writes that {primary_name} lacks, if the disk of {primary_name} has failed or was restored from a snapshot. Save them if you need them, and then rebuild this replica with `palisade replica rebuild`"
+                "DRBD refuses to synchronise this disk. See `dmesg` for the reason. The disk may have acknowledged writes that {primary_name} lacks, if the disk of {primary_name} has failed or was restored from a snapshot. Save them if you need them, and then rebuild this replica with `palisade replica rebuild`"
             ));
             self.has_tried_connecting = false;
             self.next_attempt_at = Instant::now() + REFUSAL_RETRY_INTERVAL;
@@ -112,7 +114,7 @@ impl DrbdReplica {
 
         if self.was_reinitialised && !self.is_rebuild_ordered {
             self.details.problem = Some(format!(
-                "DRBD does not synchronise this disk, and `dmesg` says why. If its data has nothing to do with that of the primary, replace all of it with \
+                "DRBD refuses to synchronise this disk. See `dmesg` for the reason. If its data is unrelated to the primary's, replace all of it with \
                  `drbdadm down {name}`, `drbdadm create-md {name}` and `drbdadm up {name}`"
             ));
             self.next_attempt_at = Instant::now() + REFUSAL_RETRY_INTERVAL;

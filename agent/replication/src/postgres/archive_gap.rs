@@ -47,7 +47,7 @@ pub(super) fn describe_gap(server: &LocalServer) -> Option<String> {
         return None;
     }
     Some(format!(
-        "your `archive_command` has not archived all WAL before another host took over, so your archive has a gap. Make a new base backup, or archive the files that {} lists from pg_wal. Then delete that list",
+        "your `archive_command` did not archive all WAL before another host took over, so your archive has a gap. Make a new base backup, or archive the files that {} lists from pg_wal. Then delete that list",
         list_path.display()
     ))
 }

@@ -108,7 +108,7 @@ impl PostgresClient {
             .map_err(|error| PostgresClientError::Refused(format!("cannot open a connection: {error}")))?;
         let connected = runtime.block_on(async { timeout(LOGIN_TIMEOUT, config.connect(NoTls)).await });
         let (client, connection) = connected.map_err(|_| {
-            PostgresClientError::Broken("PostgreSQL does not answer a new connection".to_owned())
+            PostgresClientError::Broken("PostgreSQL is not responding to new connections".to_owned())
         })??;
         Ok(Self {
             client: Some(client),
@@ -125,7 +125,7 @@ impl PostgresClient {
     ) -> Result<T, PostgresClientError> {
         let limit = self.query_timeout;
         let timeout_error =
-            || PostgresClientError::Broken(format!("PostgreSQL has not answered for {} s", limit.as_secs()));
+            || PostgresClientError::Broken(format!("PostgreSQL has not responded for {} s", limit.as_secs()));
         let client = self.client.take().ok_or_else(timeout_error)?;
         let answer = self.runtime.block_on(async { timeout(limit + CANCEL_TIMEOUT, request(&client)).await });
         let answer = answer.map_err(|_| timeout_error())?;

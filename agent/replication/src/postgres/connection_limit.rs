@@ -21,7 +21,7 @@ const TERMINATE_SESSIONS_QUERY: &str = "select pg_terminate_backend(pid)::text f
 pub(super) fn free_up_connections(session: &mut LocalSession) -> Result<(), String> {
     let terminated = session.prepared_rows(TERMINATE_SESSIONS_QUERY)?.len();
     if terminated > 0 {
-        eprintln!("{terminated} sessions were ended, because the standby needs a connection");
+        eprintln!("{terminated} sessions were terminated, because the standby needs a connection");
     }
     Ok(())
 }

@@ -31,7 +31,7 @@ impl DataFormat {
     pub(super) fn read(primary: &mut RemoteServer<'_>) -> Result<Self, String> {
         let row = primary.query_value(&format!("select to_json(one)::text from ({}) one", Self::QUERY))?;
         serde_json::from_str(&row)
-            .map_err(|_| format!("PostgreSQL has returned {row:?} instead of its data format"))
+            .map_err(|_| format!("PostgreSQL returned {row:?} instead of its data format"))
     }
 
     /// Describes how this replica differs from the primary, if it does.

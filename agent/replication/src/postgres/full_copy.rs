@@ -207,7 +207,7 @@ fn move_aside(server: &LocalServer, old_replica: &OldReplica<'_>) -> Result<(), 
     fs::create_dir_all(&kept_folder).map_err(with_path(Path::new(&kept_folder)))?;
     old_replica
         .move_to(Path::new(&kept_folder))
-        .map_err(|error| format!("{error}. To give up the old replica, delete {}", marker_path.display()))?;
+        .map_err(|error| format!("{error}. To discard the old replica, delete {}", marker_path.display()))?;
 
     eprintln!("the old replica is kept in {kept_folder}");
     let earlier =
@@ -250,7 +250,7 @@ pub(super) fn read_primary_sizes(primary: &mut RemoteServer<'_>) -> Result<Table
     let query = "select json_object_agg(oid, json_build_array(coalesce(pg_tablespace_size(oid), 0), pg_tablespace_location(oid)))::text from pg_tablespace";
     let json = primary.query_value(query)?;
     serde_json::from_str(&json)
-        .map_err(|_| format!("PostgreSQL has returned {json:?} instead of its tablespaces"))
+        .map_err(|_| format!("PostgreSQL returned {json:?} instead of its tablespaces"))
 }
 
 /// Fails if a disk lacks the space for the new replica, because repeatedly filling it would harm everything
@@ -270,7 +270,7 @@ fn check_free_space(data: &Path, sizes: &TablespaceSizes, hint: &str) -> Result<
         let needed = if disk == data_disk { bytes + MIN_FREE_BYTES } else { bytes };
         if free < needed {
             return Err(format!(
-                "{} has {} MiB free, and a new replica needs {} MiB. Free some space{hint}",
+                "{} has {} MiB free, but a new replica needs {} MiB. Free some space{hint}",
                 folder.display(),
                 free >> 20,
                 needed.div_ceil(1 << 20)

@@ -123,7 +123,7 @@ impl LibraryInventory {
 
     /// Why a takeover would leave a whole database unusable.
     pub(super) fn takeover_obstacle(&self) -> Option<String> {
-        self.missing_for_login.first().map(|missing| format!("this host lacks {missing}"))
+        self.missing_for_login.first().map(|missing| format!("this host is missing {missing}"))
     }
 
     pub(super) fn problem(&self, cluster: &LocalCluster) -> Option<String> {
@@ -139,7 +139,7 @@ impl LibraryInventory {
         let unnamed_count = missing.len().saturating_sub(LISTED_ITEMS_MAX);
         let suffix = if unnamed_count > 0 { format!(", and {unnamed_count} more") } else { String::new() };
         Some(format!(
-            "after a failover, PostgreSQL would lack on this host: {}{}. Install the same packages for PostgreSQL {} as on the primary, and the same locales",
+            "after a failover to this host, PostgreSQL would be missing: {}{}. Install the same packages for PostgreSQL {} as on the primary, and the same locales",
             missing.iter().copied().take(LISTED_ITEMS_MAX).collect::<Vec<_>>().join(", "),
             suffix,
             cluster.pg_cluster.version

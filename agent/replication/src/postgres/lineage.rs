@@ -95,7 +95,7 @@ pub(super) fn compare_with_primary(
     let primary_files: Vec<&str> =
         listing.split(' ').filter(|name| is_history_file(name) || is_wal_segment(name)).collect();
     if primary_files.is_empty() {
-        return Err("it is not promoted yet".to_owned());
+        return Err("it has not been promoted yet".to_owned());
     }
 
     let folder = server.data_folder.join("pg_wal");

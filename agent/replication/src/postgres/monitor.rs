@@ -93,7 +93,7 @@ impl PostgresKeeper {
                 .monitor
                 .tasks
                 .send(task)
-                .map_err(|_| "the thread that reads PostgreSQL has crashed".to_owned()),
+                .map_err(|_| "the thread that monitors PostgreSQL has crashed".to_owned()),
             ReplicaTask::Restart | ReplicaTask::Release => Ok(()),
         }
     }
@@ -292,7 +292,7 @@ impl StatusReader {
             .and_then(|mut session| Ok((last_reload(&mut session)?, session)));
         kill(pid, Signal::SIGHUP).map_err(|error| format!("cannot send PostgreSQL a signal: {error}"))?;
         let (previous_reload, mut session) = previous_reload
-            .map_err(|error| format!("the reload was ordered, but cannot be confirmed: {error}"))?;
+            .map_err(|error| format!("the reload was requested, but cannot be confirmed: {error}"))?;
 
         let deadline = Instant::now() + RELOAD_TIMEOUT;
         while last_reload(&mut session)? == previous_reload {

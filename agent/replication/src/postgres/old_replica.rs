@@ -349,7 +349,7 @@ pub(super) fn move_new_replica_in(
             // An administrator's folder may belong to root. PostgreSQL does not need the files in it, and the
             // primary still has them.
             Err(error) if !POSTGRES_ENTRIES.contains(&file_name(&file)) => {
-                eprintln!("the new replica lacks a file of the primary: {error}")
+                eprintln!("the new replica is missing a file from the primary: {error}")
             }
             moved => moved?,
         }

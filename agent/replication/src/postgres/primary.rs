@@ -350,18 +350,18 @@ impl PostgresKeeper {
         let full_disk = if let WriteHealth::DiskFull(disk) = health { Some(disk) } else { None };
         let describe_full_disk = |disk| {
             format!(
-                "{disk}, and no other host could do better. PostgreSQL stops when it cannot write its WAL. Free some space"
+                "{disk}, and no other host can take over. PostgreSQL stops when it cannot write its WAL. Free some space"
             )
         };
         let describe_weak_subscription = |name: &String| {
             format!(
-                "a failover can lose rows of the subscription {name}, whose commits wait for no standby. In its database, run `alter subscription {name} set (synchronous_commit = on)`"
+                "a failover can lose rows of the subscription {name}, whose commits do not wait for a standby. In its database, run `alter subscription {name} set (synchronous_commit = on)`"
             )
         };
         let lacks_standby =
             watch.session.is_some() && primary.time_without_standby(Instant::now()) > STRICT_ALARM_DELAY;
         let strict_alarm = if self.state_machine.settings.is_synchronous_strict && lacks_standby {
-            Some("writes wait, because `synchronous_strict` is set and no standby follows. Repair the standby, or remove this setting and run `palisade push`".to_owned())
+            Some("writes are blocked, because `synchronous_strict` is set and no standby is replicating. Repair the standby, or remove this setting and run `palisade push`".to_owned())
         } else {
             None
         };

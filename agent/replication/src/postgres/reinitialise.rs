@@ -142,7 +142,7 @@ pub(super) fn reinitialise(
         Ok(outcome) => outcome,
         Err(NotRewound { reason, set_aside_folder }) => {
             if !reason.is_empty() {
-                eprintln!("PostgreSQL copies all data from the primary, because {reason}");
+                eprintln!("copying all data from the primary, because {reason}");
             }
             let add_reason = |error| {
                 if reason.is_empty() {
@@ -259,11 +259,11 @@ fn rewind(
     }
     let rewound = run_pg_rewind(&[])?;
     if !rewound.status.success() {
-        let reason = format!("pg_rewind has failed: {}", rewound.stderr.trim().replace('\n', "; "));
+        let reason = format!("pg_rewind failed: {}", rewound.stderr.trim().replace('\n', "; "));
         return Err(NotRewound { reason, set_aside_folder });
     }
     Ok(RebuildOutcome {
-        description: "the replica was changed back to where it had left the primary's data".to_owned(),
+        description: "the replica was rewound to the point where it diverged from the primary".to_owned(),
         set_aside_folder,
     })
 }

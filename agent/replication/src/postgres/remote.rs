@@ -58,7 +58,7 @@ impl<'a> RemoteServer<'a> {
         match self.query_value(query)?.as_str() {
             "t" => Ok(true),
             "f" => Ok(false),
-            other => Err(format!("PostgreSQL has returned {other:?} instead of true or false")),
+            other => Err(format!("PostgreSQL returned {other:?} instead of true or false")),
         }
     }
 

@@ -176,16 +176,16 @@ impl ReplayTracker {
         let blocker = if self.idle_for(now) >= NO_PROGRESS_ALARM_DELAY { reading.blocker } else { None };
         let message = match blocker {
             Some(ReplayBlocker::Paused) => {
-                "its replay of the WAL is paused, so a failover takes longer. To go on, run `select pg_wal_replay_resume()` there"
+                "its WAL replay is paused, so a failover would take longer. To resume it, run `select pg_wal_replay_resume()` there"
             }
             Some(ReplayBlocker::ConflictingQueries) => {
-                "a query there holds up its replay of the WAL, so a failover takes longer. End the query, or lower `max_standby_streaming_delay`"
+                "a query there is blocking WAL replay, so a failover would take longer. Cancel the query, or lower `max_standby_streaming_delay`"
             }
             None if self.is_stalled(now) && self.idle_for(now) >= NO_PROGRESS_ALARM_DELAY => {
-                "its replay of the WAL stands still, so it cannot take over. Check its disk, and then run `palisade replica restart`"
+                "its WAL replay has stalled, so it cannot take over. Check its disk, and then run `palisade replica restart`"
             }
             None if self.takeover_estimate() > TAKEOVER_ALARM_THRESHOLD => {
-                "it replays the WAL more slowly than the primary writes. `palisade replica list` shows how long a failover would take"
+                "it replays the WAL more slowly than the primary writes. Run `palisade replica list` to see how long a failover would take"
             }
             None => return None,
         };
@@ -229,18 +229,18 @@ mod tests {
             );
             (
                 replay.takeover_estimate().as_secs(),
-                replay.problem(now).unwrap_or_default().chars().take(10).collect::<String>(),
+                replay.problem(now).unwrap_or_default().chars().take(14).collect::<String>(),
             )
         };
         assert_eq!(record(0, 1, 1, None), (3, String::new()));
         assert_eq!(record(1, 161, 1, Some(ReplayBlocker::Paused)), (13, String::new()));
         assert_eq!(
             record(11, 161, 1, Some(ReplayBlocker::Paused)),
-            (13, "its replay".to_owned()),
+            (13, "its WAL replay".to_owned()),
             "a pause says nothing about the speed"
         );
         assert_eq!(record(12, 161, 9, None), (12, String::new()));
-        assert_eq!(record(13, 417, 17, None), (43, "it replays".to_owned()));
-        assert_eq!(record(30, 418, 17, None).1, "its replay", "it stands still");
+        assert_eq!(record(13, 417, 17, None), (43, "it replays the".to_owned()));
+        assert_eq!(record(30, 418, 17, None).1, "its WAL replay", "it stands still");
     }
 }

@@ -49,7 +49,7 @@ impl PostgresKeeper {
         };
 
         cached_file.write(&self.server.data_folder)?;
-        eprintln!("{REPLICA_FILE} was changed or deleted. Palisade has written it again");
+        eprintln!("{REPLICA_FILE} was changed or deleted. Palisade has restored it");
         Ok(cached_file)
     }
 

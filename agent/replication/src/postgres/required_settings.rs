@@ -41,7 +41,7 @@ pub(crate) const STARTUP_SETTINGS: [(&str, &str); 5] = [
 ];
 /// A query that describes a database whose indexes were built with a different collation version than this
 /// host's glibc provides. Queries could miss rows in it.
-pub(crate) const COLLATION_MISMATCH_QUERY: &str = "select format('database %s was made with version %s, and this host has %s', \
+pub(crate) const COLLATION_MISMATCH_QUERY: &str = "select format('database %s was created with version %s, but this host has %s', \
      datname, datcollversion, pg_database_collation_actual_version(oid)) from pg_database \
      where datcollversion <> pg_database_collation_actual_version(oid) order by datname limit 1";
 
@@ -79,11 +79,11 @@ pub(crate) fn path_problem(cluster: &PgCluster, data: &Path, name: &str, value: 
     let hba = cluster.config_folder().join("pg_hba.conf");
     match name {
         "hba_file" if differs_from(&hba) => Some(format!(
-            "`hba_file` is {value}, and Palisade adds the logins of the replicas to {}. Move the file there, and correct `hba_file`",
+            "`hba_file` is {value}, but Palisade adds the replication logins to {}. Move the file there, and correct `hba_file`",
             hba.display()
         )),
         "data_directory" if differs_from(data) => Some(format!(
-            "PostgreSQL runs in {}, and `data_directory` names another folder. Correct `data_directory`",
+            "PostgreSQL is running in {}, but `data_directory` names another folder. Correct `data_directory`",
             data.display()
         )),
         _ => None,

@@ -24,7 +24,7 @@ const PEERS_TIMEOUT: Duration = Duration::from_secs(10);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The alarm on a host whose promotion was refused because of a rollback.
-pub(super) const ROLLED_BACK_MESSAGE: &str = "it lacks writes that it once had, as after a restore from a snapshot, so it follows the replica that has \
+pub(super) const ROLLED_BACK_MESSAGE: &str = "it has lost writes that it once had, for example after a restore from a snapshot, so it follows the replica that has \
     them. If that replica does not start by itself, run `palisade workload start` with --accept-loss on its host";
 
 /// The names of other hosts, each with the position that it expects this replica to have reached.

@@ -57,14 +57,14 @@ impl LocalSession {
         let rows = self.run_prepared(query, || format!("select to_json(one)::text from ({query}) one"))?;
         let parse_row = |row: &String| {
             serde_json::from_str(row)
-                .map_err(|error| format!("PostgreSQL has returned an unexpected row: {error}"))
+                .map_err(|error| format!("PostgreSQL returned an unexpected row: {error}"))
         };
         rows.iter().flatten().map(parse_row).collect()
     }
 
     /// Like [`LocalSession::typed_rows`], for a query that returns one row.
     pub(super) fn typed_row<T: DeserializeOwned>(&mut self, query: &'static str) -> Result<T, String> {
-        self.typed_rows(query)?.pop().ok_or_else(|| "PostgreSQL has returned no row".to_owned())
+        self.typed_rows(query)?.pop().ok_or_else(|| "PostgreSQL returned no row".to_owned())
     }
 
     /// Runs a query that returns a single `boolean`.
@@ -112,7 +112,7 @@ impl LocalSession {
         query: &'static str,
     ) -> Result<[String; N], String> {
         let row = self.prepared_rows(query)?.pop().and_then(|row| row.try_into().ok());
-        row.ok_or_else(|| "PostgreSQL has returned no row".to_owned())
+        row.ok_or_else(|| "PostgreSQL returned no row".to_owned())
     }
 
     /// Commits a transaction that writes to the disk. The call hangs or fails if the storage is not writable.
@@ -231,5 +231,5 @@ impl LocalSession {
 }
 
 fn first_value(rows: Vec<Vec<String>>) -> Result<String, String> {
-    rows.into_iter().flatten().next().ok_or_else(|| "PostgreSQL has returned no row".to_owned())
+    rows.into_iter().flatten().next().ok_or_else(|| "PostgreSQL returned no row".to_owned())
 }

@@ -130,7 +130,7 @@ impl SettingsGuard {
 
         if let Some(edit) = server.take_external_edit() {
             let message = format!(
-                "{} was changed or deleted. Palisade has written its own lines there again",
+                "{} was changed or deleted. Palisade has restored its own lines in it",
                 edit.file.display()
             );
             eprintln!("{message}");
@@ -216,14 +216,14 @@ impl SettingsGuard {
             affects_sync_commit |= line.name.starts_with("synchronous_");
             if let Err(error) = comment_out(line) {
                 self.unrepaired_problem = Some(format!(
-                    "{}, and Palisade cannot change that: {error}. Remove the line, and reload",
+                    "{}, and Palisade cannot fix this: {error}. Remove the line, and reload",
                     line.describe()
                 ));
                 break;
             }
             server.reload()?;
             self.differs_since = None;
-            let message = format!("{}. Palisade has made this line a comment", line.describe());
+            let message = format!("{}. Palisade has commented this line out", line.describe());
             eprintln!("{message}");
             // Recovery settings that are found by the first check are left over from a finished recovery, and
             // need no alarm.
@@ -253,7 +253,7 @@ impl ConfigLine {
         match &self.error {
             Some(error) => format!("line {number} of {file} has an error: {error}"),
             None if name == "synchronous_commit" => format!(
-                "line {number} of {file} lets all commits end without the standby (to allow that for an import, set `{name}` for its role or session)"
+                "line {number} of {file} lets all commits complete without waiting for the standby (to allow that for an import, set `{name}` for its role or session)"
             ),
             None => format!("line {number} of {file} sets `{name}`, on which the replicas rely"),
         }

@@ -216,7 +216,7 @@ pub(super) fn check_preconditions(
     let identity = primary.run_replication_command("IDENTIFY_SYSTEM")?;
     let timeline = identity.split('|').nth(1).and_then(|timeline| timeline.parse::<u32>().ok());
     let timeline =
-        timeline.ok_or_else(|| format!("the primary has returned {identity:?} instead of its timeline"))?;
+        timeline.ok_or_else(|| format!("the primary returned {identity:?} instead of its timeline"))?;
     if timeline > 1 {
         // `pg_basebackup` needs this file too.
         primary.run_replication_command(&format!("TIMELINE_HISTORY {timeline}"))?;

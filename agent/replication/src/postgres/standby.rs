@@ -129,7 +129,7 @@ impl PostgresKeeper {
         let file = self.read_replica_file()?;
         self.details.max_takeover_ms = None;
         self.details.replay_behind_bytes = None;
-        self.details.takeover_obstacle = Some("PostgreSQL does not answer".to_owned());
+        self.details.takeover_obstacle = Some("PostgreSQL is not responding".to_owned());
 
         let (reading, failure) = self.read_standby(&file);
         let has_failed_to_start =
@@ -370,10 +370,7 @@ impl PostgresKeeper {
         if remedy != StallRemedy::Restart || self.primary_link().connected_primary().is_none() {
             return false;
         }
-        eprintln!(
-            "the standby is restarted, because it cannot get or apply the WAL after {}",
-            replay.replayed
-        );
+        eprintln!("restarting the standby, because it cannot get or apply the WAL after {}", replay.replayed);
         self.standby.stall_detector.handle_restart();
         true
     }
@@ -405,7 +402,7 @@ impl PostgresKeeper {
             if let Err(cause) = &result
                 && watch.stall_check_error.as_ref() != Some(cause)
             {
-                eprintln!("the standby receives no WAL, and a rebuild would not help: {cause}");
+                eprintln!("the standby is not receiving WAL, and a rebuild would not help: {cause}");
             }
             watch.stall_check_error = result.err();
         }

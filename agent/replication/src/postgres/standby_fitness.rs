@@ -22,8 +22,8 @@ use super::{PostgresKeeper, archive_gap, rollback_detection, wal_retention, writ
 use crate::replica_file::ReplicaFile;
 
 const PROMOTED_BY_HAND_MESSAGE: &str =
-    "somebody has promoted PostgreSQL by hand on this host. Its writes wait, and the agent stops it";
-const AHEAD_OF_PRIMARY_MESSAGE: &str = "it has acknowledged writes that the primary has lost, as after a restore from a snapshot. Save them if you need them, \
+    "PostgreSQL was promoted by hand on this host. Its writes are blocked, and the agent is stopping it";
+const AHEAD_OF_PRIMARY_MESSAGE: &str = "it has acknowledged writes that the primary has lost, for example after a restore from a snapshot. Save them if you need them, \
     for example with `pg_dump` on this host, and then run `palisade replica rebuild`";
 const AWAITS_RECOVERY_MESSAGE: &str = "it has a `recovery.signal`, so it does not follow the primary. A recovery runs only on the host of the last \
     primary. Stop the workload, prepare the recovery there, and start the workload. To drop this one, run `palisade replica rebuild`";
@@ -64,7 +64,8 @@ impl PostgresKeeper {
             StandbyReading::OnlyArchiving { files_left } => {
                 self.standby.last_answered_at = Instant::now();
                 self.standby.schedule_immediate_poll();
-                self.details.activity = format!("finishes archiving its WAL, with {files_left} left to send");
+                self.details.activity =
+                    format!("is archiving the rest of its WAL, with {files_left} left to send");
                 self.details.takeover_obstacle = Some("PostgreSQL is still archiving".to_owned());
             }
             StandbyReading::Responding(stream) if !stream.must_restart => {
@@ -96,16 +97,16 @@ impl PostgresKeeper {
         match (standby.link, data) {
             _ if should_start && has_failed_to_start => {
                 self.details.activity = self.describe_start_failure();
-                self.details.takeover_obstacle = Some("PostgreSQL does not start".to_owned());
+                self.details.takeover_obstacle = Some("PostgreSQL fails to start".to_owned());
                 self.problems.set(ReplicaProblemKind::StartFailure, Some(self.details.activity.clone()));
             }
             _ if should_start => {}
             (PrimaryLink::RebuildOrdered(_), _) => {
-                "stops, so that the replica can be rebuilt".clone_into(&mut self.details.activity)
+                "is stopping so that the replica can be rebuilt".clone_into(&mut self.details.activity)
             }
             (PrimaryLink::NoPrimary, _) if file.has_complete_files => self.assess_idle(data),
             (_, StoppedData::PreparedRecovery) => {
-                "waits with a recovery from an archive".clone_into(&mut self.details.activity)
+                "is waiting, with an archive recovery pending".clone_into(&mut self.details.activity)
             }
             (
                 PrimaryLink::AwaitingComparison(host)
@@ -122,7 +123,7 @@ impl PostgresKeeper {
     /// Assesses a server that is meant to stay stopped until the workload starts.
     fn assess_idle(&mut self, data: &StoppedData) {
         let activity = if *data == StoppedData::PreparedRecovery {
-            "recovers from an archive at its next start"
+            "will recover from an archive at its next start"
         } else {
             "is stopped"
         };
@@ -155,9 +156,9 @@ impl PostgresKeeper {
         let collation_alarm = collation_mismatch(&self.server, session)?;
         let full_disk = write_probe::check_free_space(&self.server).err();
         self.details.takeover_obstacle = if self.standby.replay.is_stalled(now) {
-            Some("its replay of the WAL stands still".to_owned())
+            Some("its WAL replay has stalled".to_owned())
         } else if collation_alarm.is_some() {
-            Some("this host sorts text in another way".to_owned())
+            Some("this host sorts text differently".to_owned())
         } else {
             full_disk.clone()
         };
@@ -199,7 +200,7 @@ impl PostgresKeeper {
     fn update_activity(&mut self, stream: &StreamReading) {
         let link = self.primary_link();
         let Some(name) = link.primary().map(|host| self.host_name(host)) else {
-            "waits for a primary".clone_into(&mut self.details.activity);
+            "is waiting for a primary".clone_into(&mut self.details.activity);
             return;
         };
         let blocker = if stream.replay_idle_for > Duration::ZERO { stream.replay.blocker } else { None };
@@ -216,16 +217,16 @@ impl PostgresKeeper {
                 format!("has to be set aside and rebuilt, because the data on {name} was replaced")
             }
             (_, _, Some(ReplayBlocker::Paused)) => "its replay is paused".to_owned(),
-            (_, _, Some(ReplayBlocker::ConflictingQueries)) => "its replay waits for a query".to_owned(),
+            (_, _, Some(ReplayBlocker::ConflictingQueries)) => "its replay is blocked by a query".to_owned(),
             _ if self.state_machine.positions.is_ahead_of_primary => {
-                format!("keeps writes that {name} has lost")
+                format!("holds writes that {name} has lost")
             }
             _ if stream.replay.is_receiving => format!("follows {name}"),
-            _ if stream.replay_idle_for <= SHOW_ERROR_AFTER => format!("waits for {name}"),
+            _ if stream.replay_idle_for <= SHOW_ERROR_AFTER => format!("is waiting for {name}"),
             (PrimaryLink::AwaitingComparison(_), Some(Err(error)), None) => {
-                format!("waits for {name}, to compare their WAL: {error}")
+                format!("is waiting for {name}, to compare their WAL: {error}")
             }
-            (_, _, None) => self.server.with_last_error(&format!("waits for {name}")),
+            (_, _, None) => self.server.with_last_error(&format!("is waiting for {name}")),
         };
     }
 }
@@ -243,7 +244,7 @@ pub(super) fn collation_mismatch(
         return Ok(None);
     }
     Ok(Some(format!(
-        "the C library of this host may sort text in another way ({mismatch}), so PostgreSQL could miss rows here. Upgrade both hosts, \
+        "this host's C library may sort text differently ({mismatch}), so PostgreSQL could miss rows here. Upgrade both hosts, \
                 or accept it with `touch {}`, and run `reindexdb --all` after the failover",
         accept_path.display()
     )))

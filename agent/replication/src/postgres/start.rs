@@ -90,7 +90,7 @@ impl LocalServer {
         if !file::exists(&path)? || (self.awaits_recovery() && !lineage::is_restored(&self.data_folder)) {
             return Ok(());
         }
-        eprintln!("{} is removed, because no recovery from an archive is set up", path.display());
+        eprintln!("removing {}, because no recovery from an archive is set up", path.display());
         DatalessFile.remove(&path).map_err(with_path(&path))
     }
 
@@ -111,7 +111,7 @@ impl LocalServer {
             return Ok(());
         }
         for path in &foreign.0 {
-            eprintln!("{} is removed, because this replica has never been on that timeline", path.display());
+            eprintln!("removing {}, because this replica has never been on that timeline", path.display());
             foreign.remove(path).map_err(with_path(path))?;
         }
         Ok(())

@@ -97,7 +97,7 @@ impl PostgresKeeper {
             KeeperStep::StopArchiver => self.server.stop_archiver(),
             KeeperStep::Kill(reason) if self.primary.is_some() => self.kill_primary(reason),
             KeeperStep::Kill(reason) => {
-                eprintln!("PostgreSQL was killed, and starts again: {reason}");
+                eprintln!("PostgreSQL was killed, and is restarting: {reason}");
                 self.server.kill();
             }
             KeeperStep::CompareWithPrimary { primary, wal_end } => self.begin_comparison(*primary, *wal_end),
@@ -140,14 +140,14 @@ impl PostgresKeeper {
     }
 
     pub(super) fn session(&mut self) -> Result<&mut LocalSession, String> {
-        self.standby.session.as_mut().ok_or_else(|| "Palisade has no session on PostgreSQL".to_owned())
+        self.standby.session.as_mut().ok_or_else(|| "Palisade has no connection to PostgreSQL".to_owned())
     }
 
     /// Kills the primary. If its disk hangs, the keeper's main loop then waits for that disk.
     pub(super) fn kill_primary(&mut self, reason: &str) {
         let sync_set = self.read_replica_file().ok().map(|file| file.sync_set);
         self.hung_disk = self.server.kill_hung(sync_set);
-        eprintln!("PostgreSQL was killed, and the agent starts it again: {reason}");
+        eprintln!("PostgreSQL was killed, and the agent is restarting it: {reason}");
         if self.hung_disk.is_some() {
             self.state_machine.handle_hung_disk(Instant::now());
             self.update_watch_for_role();
@@ -223,12 +223,14 @@ impl PostgresKeeper {
     fn describe_promotion_error(&self, error: &PromotionError) -> String {
         match error {
             PromotionError::NoOrder => {
-                "the agent has not said which replicas must have each write".to_owned()
+                "the agent has not yet specified which replicas must have each write".to_owned()
             }
             PromotionError::IsBeingRebuilt => "the replica is being rebuilt".to_owned(),
             PromotionError::FullDisk(message) | PromotionError::CollationMismatch(message) => message.clone(),
             PromotionError::RolledBack(host) => {
-                format!("this replica lacks writes that {host} has, as after a restore from a snapshot")
+                format!(
+                    "this replica lacks writes that {host} has, for example after a restore from a snapshot"
+                )
             }
             PromotionError::StartFailed => self.describe_start_failure(),
             PromotionError::RecoveryTooSlow => {
@@ -238,12 +240,14 @@ impl PostgresKeeper {
             PromotionError::SyncSettingOverridden => {
                 self.standby.settings_guard.problem().unwrap_or_default()
             }
-            PromotionError::TimedOut => self.server.with_last_error("PostgreSQL does not end its promotion"),
+            PromotionError::TimedOut => {
+                self.server.with_last_error("PostgreSQL has not finished its promotion")
+            }
         }
     }
 
     pub(super) fn describe_start_failure(&self) -> String {
-        let state = "PostgreSQL does not start";
+        let state = "PostgreSQL fails to start";
         let error = self.standby.start_error.as_ref();
         error.map_or_else(|| self.server.with_last_error(state), |error| format!("{state}: {error}"))
     }

@@ -95,7 +95,7 @@ impl LocalServer {
         while self.postmaster()? != PostmasterState::Absent {
             let now = Instant::now();
             if now > started_at + STOP_TIMEOUT {
-                return Err(self.with_last_error("PostgreSQL does not stop"));
+                return Err(self.with_last_error("PostgreSQL failed to stop"));
             }
             if now > next_check {
                 next_check = now + BLOCKER_CHECK_INTERVAL;
@@ -135,7 +135,7 @@ impl LocalServer {
         let started_at = Instant::now();
         while RunningServer::processes(&self.data_folder).next().is_some() {
             if started_at.elapsed() > STOP_TIMEOUT {
-                return Err(self.with_last_error("PostgreSQL does not stop"));
+                return Err(self.with_last_error("PostgreSQL failed to stop"));
             }
             self.kill();
             crate::pause(POLL_INTERVAL);
@@ -175,7 +175,7 @@ impl LocalServer {
             let queued_bytes = stalled_senders::queued_bytes(pid);
             let progress = SenderProgress { process_title: title.clone(), queued_bytes, is_wal_complete };
             if stalls.observe(pid, progress, Instant::now()) {
-                eprintln!("PostgreSQL stops without waiting for a standby that makes no progress ({title})");
+                eprintln!("stopping PostgreSQL without waiting for a stalled standby ({title})");
                 self.terminate_sender(pid);
             }
         }

@@ -143,7 +143,7 @@ impl WriteProbe {
             let error =
                 self.failure.clone().map_or_else(|| "no answer".to_owned(), |(_, failure)| failure.into());
             return WriteHealth::Hung(format!(
-                "nobody could write to PostgreSQL for {} s: {error}",
+                "PostgreSQL has not accepted writes for {} s: {error}",
                 hang_timeout.as_secs()
             ));
         }
@@ -227,7 +227,7 @@ fn last_wal_write(server: &LocalServer) -> Option<SystemTime> {
 /// Returns the alarm about a server that rejects Palisade's login.
 pub(super) fn describe_refusal(error: &str) -> String {
     format!(
-        "Palisade cannot log in to PostgreSQL, which goes on running ({error}). Keep a connection free for superusers, and keep the line \
+        "PostgreSQL is still running, but Palisade cannot log in to it: {error}. Keep a connection free for superusers, and keep the line \
          `local all postgres peer` in pg_hba.conf"
     )
 }

@@ -28,7 +28,7 @@ pub(super) fn kill_recorded(file: &Path) -> Result<(), String> {
         && let Ok(pid) = pid.parse()
         && process_identity(pid)?.as_ref() == Some(&recorded)
     {
-        eprintln!("`follow` has outlived the previous keeper, and is killed");
+        eprintln!("`follow` outlived the previous keeper process. Killing it");
         // The process may have exited in the meantime.
         let _ = killpg(Pid::from_raw(pid), Signal::SIGKILL);
     }

@@ -22,7 +22,7 @@ fn data_counts_as_stopped_only_if_its_program_says_so() {
         ("exit 0", Ok(true)),
         ("exit 3", Ok(false)),
         ("yes; exit 3", Ok(false)),
-        ("exit 1", Err("exit status 1, so nobody knows")),
+        ("exit 1", Err("exit status 1, so it is unknown")),
         ("kill -9 $$", Err("exit status 128")),
     ] {
         match (replica_with_script(script).accepts_writes(), expected) {
@@ -50,7 +50,7 @@ fn promotion_and_demotion_are_verified_with_the_state_program() {
     let agent = crate::agent_link::AgentLink::default();
     for (script, expected) in [
         ("exit 0", None),
-        ("[ $1 != state ] || exit 3", Some("accepts no writes")),
+        ("[ $1 != state ] || exit 3", Some("does not accept writes")),
         ("exit 7", Some("status 7")),
     ] {
         let mut replica = replica_with_script(script);

@@ -21,7 +21,7 @@ use crate::postgres::required_settings::{self, BASE_BACKUP_SENDERS, STARTUP_SETT
 /// Settings that should be on, each with the risk of turning it off.
 const RECOMMENDED_SETTINGS: [(&str, &str); 2] = [
     ("fsync", "a power failure can destroy all replicas"),
-    ("full_page_writes", "a lost host that returns always gets a copy of all data"),
+    ("full_page_writes", "a failed host always needs a full copy of the data when it returns"),
 ];
 /// Settings that Palisade writes into `conf.d`, and that take effect only when the server starts.
 const PALISADE_SETTINGS: [(&str, &str); 2] = [("listen_addresses", "*"), ("wal_log_hints", "on")];
@@ -58,7 +58,7 @@ pub fn examine(cluster: &PgCluster, replica_count: usize) -> Result<OriginDataba
     let needed = contents.replication_connections + replica_count * BASE_BACKUP_SENDERS;
     if senders.parse::<usize>().is_ok_and(|senders| senders < needed) {
         findings.objections.push(format!(
-            "`max_wal_senders` is {senders}, and the replicas need {needed}. Write `max_wal_senders = {}` in postgresql.conf",
+            "`max_wal_senders` is {senders}, but the replicas need {needed}. Set `max_wal_senders = {}` in postgresql.conf",
             needed.max(10)
         ));
     }
@@ -123,7 +123,7 @@ fn check_settings(cluster: &PgCluster, data: &Path) -> Result<SetupFindings, Str
         .find(|folder| data.canonicalize().is_ok_and(|data| data.starts_with(folder)))
     {
         findings.warnings.push(format!(
-            "`palisade restore` cannot write below {folder}. Add `ReadWritePaths={}` by `systemctl edit palisade-job@.service` on each host",
+            "`palisade restore` cannot write below {folder}. Add `ReadWritePaths={}` with `systemctl edit palisade-job@.service` on each host",
             data.parent().unwrap_or(data).display()
         ));
     }
@@ -165,7 +165,7 @@ fn find_overridden_settings(cluster: &PgCluster) -> Result<Vec<String>, String> 
         let value = value?;
         if required_settings::is_forbidden_setting(name, &value) {
             objections.push(format!(
-                "Palisade needs `{name} = '{wanted}'`, but a line sets it to '{value}'. Remove that line. `select * from pg_file_settings where name = '{name}'` shows its file"
+                "Palisade needs `{name} = '{wanted}'`, but a line sets it to '{value}'. Remove that line. Run `select * from pg_file_settings where name = '{name}'` to find its file"
             ));
         }
     }

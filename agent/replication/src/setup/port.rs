@@ -50,13 +50,13 @@ impl ReplicationRoute {
                 Ok(source) if source.ip() == from => return Ok(()),
                 Ok(source) => {
                     return Err(format!(
-                        "connections to {to} come from {}, and PostgreSQL will accept only {from}, the first of this host's `links`. Correct the route, or the order of `links`",
+                        "connections to {to} come from {}, but PostgreSQL will accept only {from}, the first of this host's `links`. Correct the route, or the order of `links`",
                         source.ip()
                     ));
                 }
                 Err(error) if started_at.elapsed() > TIMEOUT => {
                     return Err(format!(
-                        "cannot connect to PostgreSQL's port at {to}: {error}. Let TCP port {} pass the firewalls between the hosts",
+                        "cannot connect to PostgreSQL's port at {to}: {error}. Open TCP port {} in the firewalls between the hosts",
                         to.port()
                     ));
                 }

@@ -106,7 +106,7 @@ impl DatabaseRequirements {
         {
             findings
                 .objections
-                .push(format!("pg_wal leads to {}, which does not exist. Mount it", wal.display()));
+                .push(format!("pg_wal points to {}, which does not exist. Mount it", wal.display()));
         }
         if let Some(origin_wal) = &self.wal_folder
             && wal.is_none()
@@ -147,7 +147,7 @@ impl DatabaseRequirements {
             PgCluster::list()?.iter().find(|other| *other != cluster && other.port() == Ok(port))
         {
             return Ok(Some(format!(
-                "PostgreSQL cluster {other} has the port {port}, which {cluster} needs on all its hosts. Give one of them another port, and restart it"
+                "PostgreSQL cluster {other} uses port {port}, which {cluster} needs on all its hosts. Give one of them another port, and restart it"
             )));
         }
         let is_used_by_cluster = cluster.running_server().is_some_and(|running| running.port == port);
@@ -157,7 +157,7 @@ impl DatabaseRequirements {
         };
         if !is_used_by_cluster && is_taken() {
             return Ok(Some(format!(
-                "another program listens on the port {port}, which {cluster} needs. `ss -ltnp 'sport = {port}'` names the program"
+                "another program is listening on port {port}, which {cluster} needs. Run `ss -ltnp 'sport = {port}'` to find it"
             )));
         }
         Ok(None)
@@ -173,7 +173,7 @@ impl DatabaseRequirements {
             )));
         }
         if data.is_symlink() && !data.exists() {
-            return Ok(Some(format!("{shown_path} leads to a folder that does not exist. Mount it")));
+            return Ok(Some(format!("{shown_path} points to a folder that does not exist. Mount it")));
         }
         if cluster.data_dir().is_ok_and(|current| current == *data) {
             return Ok(None);
@@ -181,7 +181,7 @@ impl DatabaseRequirements {
         let entry = first_entry(data, &[LOST_AND_FOUND, AUTO_CONF_FILE, "pg_wal"])?;
         Ok(entry.map(|entry| {
             format!(
-                "{cluster} needs {shown_path} for its data, but the folder contains {entry}. Move its files away"
+                "{cluster} needs {shown_path} for its data, but the folder contains {entry}. Move its files elsewhere"
             )
         }))
     }
@@ -205,7 +205,7 @@ impl DatabaseRequirements {
             let free = crate::files::free_bytes(path).unwrap_or(0);
             if free < needed {
                 objections.push(format!(
-                    "{} has {} free, and the replica needs {} there. Free some space",
+                    "{} has {} free, but the replica needs {} there. Free some space",
                     path.display(),
                     format_size(free),
                     format_size(needed)
@@ -233,7 +233,7 @@ fn check_file(setting: &str, file: &Path) -> Option<String> {
     let forbidden_bits = if metadata.uid() == 0 { 0o037 } else { 0o077 };
     if setting == SSL_KEY_SETTING && metadata.mode() & forbidden_bits != 0 {
         return Some(format!(
-            "PostgreSQL does not start with the key {shown_path}, because other users have access to it. Run `chown {OWNER_USER}: {shown_path}` and `chmod 600 {shown_path}`"
+            "PostgreSQL will not start with the key {shown_path}, because other users have access to it. Run `chown {OWNER_USER}: {shown_path}` and `chmod 600 {shown_path}`"
         ));
     }
     None
@@ -261,7 +261,7 @@ fn check_tablespace_location(
     let existing_folders = cluster.tablespace_folders(location)?;
     if !is_known && let Some(folder) = existing_folders.first() {
         return Ok(Some(format!(
-            "{} is in the way of a tablespace of {cluster}. Move it away",
+            "{} is in the way of a tablespace of {cluster}. Move it elsewhere",
             folder.display()
         )));
     }
@@ -296,7 +296,7 @@ mod tests {
         assert_eq!(requirements.check_free_space(disk.path()), [""; 0]);
         requirements.tablespaces.push(folder("fast"));
         assert!(
-            requirements.check_free_space(disk.path()).concat().contains(" free, and the replica needs ")
+            requirements.check_free_space(disk.path()).concat().contains(" free, but the replica needs ")
         );
     }
 }

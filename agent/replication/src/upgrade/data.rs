@@ -78,7 +78,7 @@ pub(super) fn convert(record: &UpgradeRecord, local_host: HostId) -> Result<Opti
         || RunningServer::processes(&staging).next().is_some();
     if lock.try_lock().is_err() || has_server {
         return Err(format!(
-            "another pg_upgrade is at work in {}. Wait until it has ended",
+            "another pg_upgrade is running in {}. Wait until it has finished",
             staging.display()
         ));
     }
@@ -131,7 +131,7 @@ fn with_data_as_primary(
     let signal = data.join(STANDBY_SIGNAL);
     if state == ControlState::Standby {
         return Err(format!(
-            "PostgreSQL {old} has run as a standby since its stop. Go back, and begin the upgrade again"
+            "PostgreSQL {old} has run as a standby since it was stopped. Go back, and start the upgrade again"
         ));
     }
 

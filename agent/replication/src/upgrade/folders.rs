@@ -54,7 +54,7 @@ impl UpgradeFolders {
             [&self.data, &self.staging_folder()].into_iter().chain(&self.wal).find(|path| path.exists())
         {
             return Err(format!(
-                "the new cluster needs the folder {}, which exists already. Move it away",
+                "the new cluster needs the folder {}, which already exists. Move it elsewhere",
                 existing_path.display()
             ));
         }
@@ -134,7 +134,7 @@ impl UpgradeFolders {
             || self.wal.as_ref().map_or(Ok(None), |wal| new.other_cluster_in(wal))?.is_some()
         {
             return Err(format!(
-                "PostgreSQL {new} or its folder {} is not the one that this upgrade has made, so it was left alone. If you do not need its data, run `pg_dropcluster --stop {} {}`, and remove that folder",
+                "PostgreSQL {new} or its folder {} is not the one that this upgrade created, so it was left alone. If you do not need its data, run `pg_dropcluster --stop {} {}`, and remove that folder",
                 self.data.display(),
                 new.version,
                 new.name
@@ -228,7 +228,7 @@ fn check_free_space(folder: &Path, needed: u64) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "{} has {} free, and the new cluster needs {} beside the previous one. Free some space",
+        "{} has {} free, but the new cluster needs {} in addition to the previous one. Free some space",
         folder.display(),
         format_size(free),
         format_size(needed)

@@ -74,7 +74,7 @@ impl ConfigPublisher {
         let [server_start, last_reload]: [String; 2] = local
             .query_first_column(&times_query, &[])?
             .try_into()
-            .map_err(|_| "PostgreSQL has returned no row")?;
+            .map_err(|_| "PostgreSQL returned no row")?;
         let stamps = self.stamps(cluster, last_reload);
         self.last_read
             .take_if(|(read_at, previous)| *previous != stamps || read_at.elapsed() > READ_INTERVAL);
@@ -152,7 +152,7 @@ impl ConfigPublisher {
             format!("PostgreSQL would not start with its settings, so the standbys keep the previous ones: {error}. Correct this on the primary")
         });
         let access = self.access_error.iter().map(|error| {
-            format!("the rules for logins to PostgreSQL are not valid, so the standbys keep the previous ones: {error}. Correct this on the primary")
+            format!("PostgreSQL's authentication rules are not valid, so the standbys keep the previous ones: {error}. Correct this on the primary")
         });
         UpkeepFindings {
             problems: settings.chain(access).collect(),
@@ -245,7 +245,8 @@ impl ConfigPublisher {
                 shared.permit_file_changes().and_then(|_permit| validation::check_settings(cluster));
             validation_result = validation_result.and_then(|()| group.preloads.check(cluster));
             if validation_result.is_ok() && !collect::includes_palisade_file(cluster, &lines) {
-                validation_result = Err("postgresql.conf lacks the line `include_dir = 'conf.d'`".to_owned());
+                validation_result =
+                    Err("postgresql.conf is missing the line `include_dir = 'conf.d'`".to_owned());
             }
             if collect::read_setting_lines(local)? != lines
                 || collect::settings_files(cluster, &lines, &paths).as_ref() != Ok(&group)

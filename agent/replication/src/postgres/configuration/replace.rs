@@ -150,7 +150,7 @@ fn back_up(cluster: &LocalCluster, path: &Path, previous: &Path) -> Result<(), S
         .or_else(|_| fs::copy(previous, &backup_path).and_then(|_| PrivateFiles.remove(previous)))
         .map_err(with_path(&backup_path))?;
     eprintln!(
-        "{} differed from the primary's configuration, and is kept as {}",
+        "{} differed from the primary's configuration, and was saved as {}",
         path.display(),
         backup_path.display()
     );
@@ -173,7 +173,7 @@ pub(in crate::postgres) fn describe_replaced_files(cluster: &LocalCluster) -> Op
         return None;
     }
     Some(format!(
-        "files of this host differed from those of the primary, and are kept in {} ({}). Make changes on the primary, put this host's own settings into {HOST_SETTINGS_FILE}, and then remove the folder",
+        "files on this host differed from the primary's, and were saved in {} ({}). Make changes on the primary, put this host's own settings into {HOST_SETTINGS_FILE}, and then remove the folder",
         folder.join(REPLACED_CONFIG_FOLDER).display(),
         names.join(", ")
     ))

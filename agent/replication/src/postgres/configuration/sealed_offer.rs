@@ -21,7 +21,7 @@ pub(super) const SERVER_START_SQL: &str = "extract(epoch from pg_postmaster_star
 pub(super) fn seal(offer: &ConfigOffer, password: &str, server_start: &str) -> Result<Vec<u8>, String> {
     let mut buffer = serde_json::to_vec(offer).map_err(|error| error.to_string())?;
     let mut nonce = [0; NONCE_LEN];
-    SystemRandom::new().fill(&mut nonce).map_err(|_| "the system has no random numbers")?;
+    SystemRandom::new().fill(&mut nonce).map_err(|_| "cannot get random numbers from the kernel")?;
     key(password)
         .and_then(|key| {
             key.seal_in_place_append_tag(

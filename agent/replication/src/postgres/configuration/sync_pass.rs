@@ -51,7 +51,7 @@ impl ConfigSyncPass<'_> {
         // With a missing library in `session_preload_libraries`, one reload would lock out every new session.
         if let Err(error) = group.preloads.check(cluster) {
             self.findings.problems.push(format!(
-                "the settings of PostgreSQL on {primary} do not work on this host: {error}. Install the package here that {primary} has"
+                "the PostgreSQL settings on {primary} do not work on this host: {error}. Install the same package here as on {primary}"
             ));
             return Ok(());
         }
@@ -68,7 +68,7 @@ impl ConfigSyncPass<'_> {
         let regression_check = if validation_before.is_ok() { validation_after.clone() } else { Ok(()) };
         if let Err(error) = data_directory_check.and(regression_check) {
             self.findings.problems.push(format!(
-                "this host keeps its previous settings of PostgreSQL, because those of {primary} do not work here: {error}. Add what is missing on this host, or give it a value of its own in {}",
+                "this host keeps its previous PostgreSQL settings, because those of {primary} do not work here: {error}. Add what is missing on this host, or give it a value of its own in {}",
                 cluster.config_folder().join(HOST_SETTINGS_FILE).display()
             ));
             // Someone may have reloaded the server while the new files were in place.
@@ -79,7 +79,7 @@ impl ConfigSyncPass<'_> {
             format!("PostgreSQL would not start on this host: {error}. Add or correct the file on this host")
         }));
         self.findings.problems.extend(failures.iter().map(|error| {
-            format!("the settings of PostgreSQL differ from those of {primary}, and cannot be replaced: {error}. Copy the file from {primary}, or let the user postgres write its folder")
+            format!("the PostgreSQL settings differ from those of {primary}, and cannot be replaced: {error}. Copy the file from {primary}, or let the user postgres write to its folder")
         }));
         self.commit(changes, ledger)
     }
@@ -104,7 +104,7 @@ impl ConfigSyncPass<'_> {
 
         failures.extend(rule_error);
         if let Some(error) = failures.first() {
-            let error = format!("the rules for logins to PostgreSQL differ from those of {primary}: {error}");
+            let error = format!("PostgreSQL's authentication rules differ from those of {primary}: {error}");
             self.findings.problems.push(format!(
                 "{error}. After a failover, clients could be rejected. Correct the file on this host"
             ));

@@ -32,7 +32,7 @@ pub(super) fn check_settings(cluster: &LocalCluster) -> Result<(), String> {
         let needed_mib = load_configuration(cluster)?;
         if let Some(available_mib) = memory_mib().filter(|available_mib| needed_mib > *available_mib) {
             return Err(format!(
-                "PostgreSQL would need {needed_mib} MiB of shared memory, and this host has {available_mib} MiB"
+                "PostgreSQL would need {needed_mib} MiB of shared memory, but this host has {available_mib} MiB"
             ));
         }
     }
@@ -56,7 +56,7 @@ pub(super) fn check_data_directory_unchanged(cluster: &LocalCluster) -> Result<(
         return Ok(());
     }
     Err(format!(
-        "`data_directory` would be {}, and this host has its data in {}",
+        "`data_directory` would be {}, but this host has its data in {}",
         data.display(),
         cluster.data_folder.display()
     ))
@@ -102,7 +102,7 @@ fn load_configuration(cluster: &LocalCluster) -> Result<u64, String> {
     let messages: Vec<&str> =
         errors.lines().map(|line| line.split_once(":  ").map_or(line, |(_, message)| message)).collect();
     if messages.is_empty() {
-        return Err(format!("PostgreSQL has not loaded its settings within {TIMEOUT} ({})", output.status));
+        return Err(format!("PostgreSQL did not load its settings within {TIMEOUT} ({})", output.status));
     }
     Err(messages.join(": ").trim_end_matches('.').chars().take(MESSAGE_CHARS_MAX).collect())
 }

@@ -450,7 +450,7 @@ impl ReplicaMachine {
                 standby.handle_archiving(*files_left, self.settings.is_synchronous_strict, now)
             }
             StandbyReading::NotResponding => Vec::new(),
-            StandbyReading::Hung => vec![KeeperStep::Kill("the standby hangs".to_owned())],
+            StandbyReading::Hung => vec![KeeperStep::Kill("the standby is hung".to_owned())],
             StandbyReading::LacksWal => standby.report_cannot_follow(),
             StandbyReading::Responding(stream) => self.handle_stream(file, stream, now),
         });

@@ -70,13 +70,13 @@ impl<'a> DroppableSlot<'a> {
         }
 
         let reason = match facts.primary_slot {
-            _ if slot.is_managed() => "it is left from this host's time as the primary",
-            _ if facts.fills_disk => "it keeps more WAL than the disk has left",
+            _ if slot.is_managed() => "it is left over from when this host was the primary",
+            _ if facts.fills_disk => "it retains more WAL than the disk has free space",
             Some(_) if facts.is_abandoned => "its client has not read the WAL for too long",
             Some(origin) if is_unusable_as_copy || origin.failover => {
                 "a copy of the primary's slot takes its place"
             }
-            None if came_from_primary => "the primary does not have it, and it would keep the WAL for ever",
+            None if came_from_primary => "the primary does not have it, and it would retain WAL forever",
             Some(_) | None => return None,
         };
         Some(Self { name: &slot.slot_name, reason })

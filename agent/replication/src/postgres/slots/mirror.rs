@@ -219,12 +219,12 @@ fn drop_leftovers(
             eprintln!("the replication slot {name} was dropped on this standby, because {}", unwanted.reason);
         } else if slot.synced && facts.fills_disk {
             findings.problems.push(format!(
-                "the failover slot {name} keeps more WAL on this standby than its disk has left. Start its subscriber, or drop the slot on {}",
+                "the failover slot {name} retains more WAL on this standby than its disk has free space. Start its subscriber, or drop the slot on {}",
                 primary.host_name
             ));
         } else if origin.is_none() && kept_bytes > UNUSED_BYTES_MAX {
             findings.problems.push(format!(
-                "the unused replication slot {name} keeps more than {} GiB of WAL on this standby. Start its client, or run `select pg_drop_replication_slot('{name}')` on this host",
+                "the unused replication slot {name} retains more than {} GiB of WAL on this standby. Start its client, or run `select pg_drop_replication_slot('{name}')` on this host",
                 UNUSED_BYTES_MAX >> 30
             ));
         }
@@ -259,7 +259,7 @@ fn copy_physical(
         let name = &origin.slot_name;
         if is_abandoned(origin, replayed) {
             failures.push(format!(
-                "The client of {name} is not connected, and more than {} GiB behind",
+                "The client of {name} is not connected, and is more than {} GiB behind",
                 UNUSED_BYTES_MAX >> 30
             ));
             continue;
@@ -318,7 +318,7 @@ fn describe_incomplete_copies(
         return Ok(None);
     }
     Ok(Some(format!(
-        "a move or a failover would now lose replication slots that this host has no complete copy of: {}. {reason}",
+        "a move or a failover would now lose replication slots that are not fully copied to this host: {}. {reason}",
         names.join(", ")
     )))
 }

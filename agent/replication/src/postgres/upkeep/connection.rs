@@ -41,7 +41,7 @@ impl LazyConnection {
         let rows = self.query(&format!("select to_json(one)::text from ({query}) one"), parameters)?;
         let parse_row = |row: &Row| {
             serde_json::from_str(row.try_get(0).map_err(PostgresClientError::from)?)
-                .map_err(|error| format!("PostgreSQL has returned an unexpected row: {error}"))
+                .map_err(|error| format!("PostgreSQL returned an unexpected row: {error}"))
         };
         rows.iter().map(parse_row).collect()
     }

@@ -81,9 +81,7 @@ impl UpkeepTask for PrimaryUpkeep {
         findings.notes.extend_from_slice(&self.slots_at_risk);
         findings.problems.extend(self.lost_slots.problem(&self.cluster));
         findings.problems.extend(self.failure.lasting_error().map(|error| {
-            format!(
-                "the configuration and the replication slots of PostgreSQL do not reach the standbys: {error}"
-            )
+            format!("PostgreSQL's configuration and replication slots are not reaching the standbys: {error}")
         }));
         findings
     }

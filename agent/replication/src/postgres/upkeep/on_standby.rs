@@ -103,7 +103,7 @@ fn compare_formats(
     remote: &mut LazyConnection,
 ) -> Result<Option<String>, String> {
     let read = |server: &mut LazyConnection| -> Result<DataFormat, String> {
-        server.rows(DataFormat::QUERY, &[])?.pop().ok_or_else(|| "PostgreSQL has returned no row".to_owned())
+        server.rows(DataFormat::QUERY, &[])?.pop().ok_or_else(|| "PostgreSQL returned no row".to_owned())
     };
     Ok(read(local)?.difference_from(read(remote)?))
 }
@@ -130,7 +130,7 @@ impl UpkeepTask for StandbyUpkeep {
             findings.takeover_obstacle.take().or_else(|| self.inventory.takeover_obstacle());
         findings.problems.extend(self.failure.lasting_error().map(|error| {
             format!(
-                "the configuration and the replication slots of PostgreSQL do not follow the primary: {error}"
+                "PostgreSQL's configuration and replication slots are not being copied from the primary: {error}"
             )
         }));
         if let Some(difference) = &self.format_difference {
@@ -141,7 +141,7 @@ impl UpkeepTask for StandbyUpkeep {
         }
         findings.notes.extend(describe_replaced_files(&self.cluster));
         findings.notes.extend(self.missing_offer.lasting_error().map(|host| {
-            format!("{host} does not offer its configuration of PostgreSQL. Until Palisade is upgraded there, make each change on all hosts")
+            format!("{host} does not share its PostgreSQL configuration. Until Palisade is upgraded there, make each change on all hosts")
         }));
         findings
     }

@@ -40,7 +40,7 @@ pub(super) fn examine(cluster: &PgCluster, findings: &mut SetupFindings) -> Serv
     }
     query_server(cluster, findings).unwrap_or_else(|reason| {
         findings.objections.push(format!(
-            "Palisade logs in over the socket as the superuser {OWNER_USER}, without a password, and that fails: {reason}. Write `local all {OWNER_USER} peer` as the first line of pg_hba.conf, and reload PostgreSQL"
+            "Palisade logs in over the socket as the superuser {OWNER_USER}, without a password, but the login failed: {reason}. Write `local all {OWNER_USER} peer` as the first line of pg_hba.conf, and reload PostgreSQL"
         ));
         ServerContents::default()
     })
@@ -71,7 +71,7 @@ fn query_server(cluster: &PgCluster, findings: &mut SetupFindings) -> Result<Ser
     if !accept_collations_file.exists() {
         for mismatch in collation_mismatches {
             findings.objections.push(format!(
-                "the C library of this host may sort text in another way than the indexes ({mismatch}). Run `reindexdb --all`, and then `alter database NAME refresh collation version` for each database"
+                "this host's C library may sort text differently from the indexes ({mismatch}). Run `reindexdb --all`, and then `alter database NAME refresh collation version` for each database"
             ));
         }
     }
@@ -127,7 +127,7 @@ fn unlogged_tables_warning(cluster: &PgCluster) -> Result<Option<String>, String
     };
     let names = tables.iter().take(NAMES_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
     Ok(Some(format!(
-        "unlogged tables are not replicated: {names}{more}. They keep their rows when PostgreSQL stops cleanly and starts on the same host, and are empty after every failover or move. To have a table replicated, run `alter table NAME set logged`"
+        "unlogged tables are not replicated: {names}{more}. They keep their rows when PostgreSQL stops cleanly and starts on the same host, and are empty after every failover or move. To replicate a table, run `alter table NAME set logged`"
     )))
 }
 
