@@ -53,7 +53,7 @@ const RESERVED_SESSIONS: u8 = 2;
 /// IPMI 2.0, 22.20.
 const GET_SESSION_INFO: u8 = 0x3d;
 const NO_DRIVER: &str =
-    "there is no /dev/ipmi0, which `modprobe -a ipmi_si ipmi_devintf` creates on a server with a BMC";
+    "there is no /dev/ipmi0 (on a server with a BMC, run `modprobe -a ipmi_si ipmi_devintf`)";
 
 /// The state that is carried from one reading to the next. It is stored in the runtime folder, which a reboot
 /// clears.
@@ -250,7 +250,7 @@ fn require_spare_sessions(send: ipmi::IpmiTransport<'_>) -> Result<(), HostCheck
     {
         return Err(HostCheckError {
             retry_delay: RETRY_AFTER_REFUSAL,
-            .."its few free sessions are left to the fences".to_owned().into()
+            .."its last free sessions are reserved for fencing".to_owned().into()
         });
     }
     Ok(())
@@ -321,7 +321,7 @@ fn report_missing_spare_supply(parts: &mut [BmcPart]) {
     }
     for part in parts {
         if part.is_supply_bay() && part.reading.state == PartHealth::Fault {
-            part.reading.finding += ". The host has no spare supply";
+            part.reading.finding += ". The host has no redundant power supply";
         }
     }
 }

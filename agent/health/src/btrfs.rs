@@ -37,7 +37,7 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
         // reported.
         if missing > usize::from(is_replacing) {
             let message = format!(
-                "{name} lacks {missing} of its {} devices. The next one that fails can lose its data",
+                "{name} is missing {missing} of its {} devices. Another failure can cause data loss",
                 devices.len()
             );
             part = part.with_lost_redundancy(true).with_finding(
@@ -47,7 +47,7 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
             );
         } else if errors > 0 && !is_replacing {
             let message = format!(
-                "{name} has counted {errors} errors of its devices. One may be failing: see `btrfs device stats`"
+                "{name} has recorded {errors} device errors. A device may be failing: see `btrfs device stats`"
             );
             part = part.with_finding(PartHealth::Warning, &errors.to_string(), &message);
         }

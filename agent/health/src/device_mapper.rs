@@ -88,7 +88,7 @@ fn judge_raid(name: &str, level: &str, disk_states: &str) -> PartReading {
         return part;
     }
     let message =
-        format!("the RAID {} lacks {failed} of its {} disks. The array is degraded", part.name, total);
+        format!("the RAID {} is missing {failed} of its {} disks. The array is degraded", part.name, total);
     part.with_lost_redundancy(failed < total).with_finding(PartHealth::Fault, disk_states, &message)
 }
 
@@ -105,7 +105,7 @@ fn judge_paths(name: &str, paths: &[StoragePath]) -> PartReading {
         // Having only one path may be intended, so it is no fault. If the kernel removes a path entirely, the
         // agent notices that `link_count` has dropped.
         _ if failed.is_empty() => return part,
-        1 => format!("has only one path{failed_list}. It has no spare path"),
+        1 => format!("has only one path{failed_list}. It has no redundant path"),
         _ => format!("has {working} of its {} paths{failed_list}", paths.len()),
     };
     let message = format!("the {} {problem}", part.name);
@@ -130,7 +130,7 @@ fn judge_thin_pool(name: &str, status: &[&str], limits: SpaceLimits) -> PartRead
 
     let mut part = PartReading::ok(PartGroup::Storage, &format!("thin pool {name}"), &summary).with_id(name);
     let subject = format!("the {}", part.name);
-    let consequence = "When it is full, its volumes take no writes";
+    let consequence = "When it is full, writes to its volumes will fail";
     for (level, metric, subject) in [
         (data, "pool", format!("{subject} is")),
         (metadata, "metadata", format!("the metadata of {subject} is")),

@@ -85,9 +85,9 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
             None if SHARED_FS_TYPES.contains(&mount.fs_type.as_str()) => part.with_finding(
                 PartHealth::Fault,
                 "hangs",
-                &format!("the file system {name} does not answer. Whatever uses it hangs"),
+                &format!("the file system {name} is not responding. Programs that use it will hang"),
             ),
-            None => part.not_checked(&format!("{name}: it, or another local file system, does not answer")),
+            None => part.not_checked(&format!("{name}: this or another local file system is not responding")),
         };
         parts.push(disk_use.mark_if_unused(part, Disk::FileSystem(mount)));
     }
@@ -226,7 +226,7 @@ fn with_usage(
         usage.bytes,
         limits,
         &format!("the file system {name} is"),
-        "When it is full, its workloads fail",
+        "When it is full, its workloads will fail",
     );
     let key_without_inodes = part.finding_key.clone();
 
@@ -237,7 +237,7 @@ fn with_usage(
         &format!("inodes {name}"),
         inodes,
         limits,
-        &format!("the table of inodes of {name} is"),
+        &format!("the inode table of {name} is"),
         "When it is full, no file can be created",
     );
     PartReading { is_alarm_redundant: is_probed && part.finding_key == key_without_inodes, ..part }

@@ -42,9 +42,11 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
         }
     }
     if parts.is_empty() {
-        return Err("the kernel counts no memory errors: the memory has no ECC, or no EDAC driver is loaded"
-            .to_owned()
-            .into());
+        return Err(
+            "the kernel does not track memory errors: the memory has no ECC, or no EDAC driver is loaded"
+                .to_owned()
+                .into(),
+        );
     }
     Ok(parts)
 }

@@ -202,7 +202,7 @@ impl HostCheckContext {
             Ok(LockOutcome::Acquired(_lock)) => (check.read)(self),
             Ok(LockOutcome::HeldFor(duration)) if duration < HANG_THRESHOLD => return None,
             Ok(LockOutcome::HeldFor(duration)) => Err(format!(
-                "the check `{}` has not ended after {}",
+                "the check `{}` is still running after {}",
                 check.name,
                 palisade_client::format_duration(duration_ms(duration))
             )
@@ -390,7 +390,7 @@ mod tests {
             );
             result.parts[0].finding.clone()
         };
-        assert_eq!(finding(), "the check `x` has not ended after 2 min");
+        assert_eq!(finding(), "the check `x` is still running after 2 min");
         // Unlock explicitly. Closing the file is not enough if another test is just forking a child, which
         // shares the descriptor.
         lock.unlock().unwrap();

@@ -36,7 +36,7 @@ fn read_array(name: &str, md: &Path) -> Result<Option<PartReading>, HostCheckErr
             return Ok(Some(part.with_finding(
                 PartHealth::Warning,
                 "inactive",
-                &format!("the RAID {name} has not started, and may lack disks"),
+                &format!("the RAID {name} has not started, and may be missing disks"),
             )));
         }
         _ => {}
@@ -121,19 +121,19 @@ fn judge_array(part: PartReading, array: &Array<'_>) -> PartReading {
         } else if degraded < tolerated_losses {
             "The RAID can survive the loss of one more disk"
         } else {
-            "The next disk that fails can lose its data"
+            "Another disk failure can cause data loss"
         };
         part.with_lost_redundancy(!has_lost_data).with_finding(
             PartHealth::Fault,
             &missing.to_string(),
-            &format!("the RAID {name} lacks {missing} of its {disks} disks{failed_list}. {consequence}"),
+            &format!("the RAID {name} is missing {missing} of its {disks} disks{failed_list}. {consequence}"),
         )
     } else if !failed.is_empty() {
         part.with_finding(
             PartHealth::Warning,
             &failed.len().to_string(),
             &format!(
-                "the RAID {name} has put a spare in the place of a disk{failed_list}. Replace that disk"
+                "the RAID {name} has activated a spare for a failed disk{failed_list}. Replace that disk"
             ),
         )
     } else {

@@ -110,8 +110,8 @@ impl NetSysfs {
         let consequence = match working {
             0 => "The bond carries no traffic",
             _ if dead.is_empty() => return Ok(Some(part)),
-            1 => "The bond has no spare link",
-            _ => "The bond has fewer links",
+            1 => "The bond has no redundant link",
+            _ => "The bond is degraded",
         };
         let dead = if dead.is_empty() { "any port".to_owned() } else { join_with_and(&dead) };
         Ok(Some(part.with_lost_redundancy(working > 0).with_finding(

@@ -23,9 +23,9 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
         // If an administrator made the file system read-only, the mount is read-only too. After an error,
         // the kernel leaves the mount's flag unchanged.
         if mount.is_fs_read_only && (holds_data || !mount.is_read_only) {
-            let how = if mount.is_read_only { "is mounted" } else { "has turned" };
+            let how = if mount.is_read_only { "is mounted" } else { "has become" };
             let message = format!(
-                "the file system {} {how} read-only. It takes no writes: see `journalctl -k`",
+                "the file system {} {how} read-only. Writes to it fail: see `journalctl -k`",
                 part.name
             );
             parts.push(
@@ -45,7 +45,7 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
             )?;
             if !["", "0"].contains(&errors.as_str()) {
                 let message = format!(
-                    "the file system {} has had errors, and may take no writes. Check it with `e2fsck`",
+                    "the file system {} has had errors, and may reject writes. Check it with `e2fsck`",
                     part.name
                 );
                 let part = part.with_finding(PartHealth::Fault, &errors, &message);

@@ -21,7 +21,7 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     let has_jobs = has_scheduler();
     if has_jobs || uses_systemd_units() || host.request.needs_jobs_service {
         let consequence =
-            "This host sends no notification, makes no backup, and does not move away from a fault";
+            "This host cannot send notifications, make backups, or move workloads away from a fault";
         parts.push(judge_service("palisade-jobs", has_jobs, consequence));
     }
     if !host.request.guests.is_empty() {
@@ -40,11 +40,11 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     }
     for (is_needed, name, consequence) in [
         (file::exists(Path::new(WEB_UNIT_LINK))?, "palisade-web", "This host does not serve the web UI"),
-        (has_multipath, "multipathd", "A path to the storage that fails is not used again"),
+        (has_multipath, "multipathd", "Failed storage paths will not be restored"),
         (
             !host.list_sysfs("class/iscsi_session", "")?.is_empty(),
             "iscsid",
-            "An iSCSI connection that breaks is not restored",
+            "Broken iSCSI connections will not be restored",
         ),
     ] {
         if is_needed {

@@ -19,7 +19,7 @@ const NVME_WARNINGS: [&str; 5] = [
     "has used up its spare blocks",
     "is too hot or too cold",
     "is worn out or unreliable",
-    "has turned read-only",
+    "has become read-only",
     "has lost its backup power",
 ];
 
@@ -141,8 +141,9 @@ fn smartctl(arguments: &[&str]) -> Result<Value, HostCheckError> {
         tool_command("smartctl", "smartmontools", &["--json"])?.args(arguments),
         TOOL_TIMEOUT,
     )?;
-    serde_json::from_str(&output.stdout)
-        .map_err(|_| format!("smartctl prints no JSON ({}). It needs version 7", output.status).into())
+    serde_json::from_str(&output.stdout).map_err(|_| {
+        format!("smartctl did not print JSON ({}). Version 7 or later is required", output.status).into()
+    })
 }
 
 fn string_at<'a>(value: &'a Value, pointer: &str) -> &'a str {
@@ -225,7 +226,7 @@ fn with_failed_health_test(part: PartReading, subject: &str, report: &Value) -> 
         .map(|(_, warning)| warning)
         .collect();
     let problem = if warnings.is_empty() {
-        "is about to fail, by its own health test".to_owned()
+        "is about to fail, according to its own health test".to_owned()
     } else {
         warnings.join(" and ")
     };

@@ -126,18 +126,18 @@ fn judge_pool(
             );
         }
     };
-    let consequence = if health == "ONLINE" { "It has one spare less" } else { "The pool is degraded" };
-    report_devices(PartHealth::Fault, &lost, "lacks the device", consequence);
+    let consequence = if health == "ONLINE" { "It has one spare fewer" } else { "The pool is degraded" };
+    report_devices(PartHealth::Fault, &lost, "is missing the device", consequence);
     report_devices(
         PartHealth::Warning,
         &replaced_by_spare,
-        "has put a spare in the place of",
+        "has activated a spare for",
         "Replace that device",
     );
     report_devices(
         PartHealth::Warning,
         &with_errors,
-        "has counted errors of",
+        "has recorded errors on",
         "The device may be failing: see `zpool status`",
     );
 
@@ -157,7 +157,7 @@ fn judge_pool(
         part = part.with_finding(
             PartHealth::Fault,
             "data",
-            &format!("{subject} has lost data. `zpool status -v` lists the files"),
+            &format!("{subject} has lost data. Run `zpool status -v` to list the files"),
         );
     }
     match space {
@@ -167,7 +167,7 @@ fn judge_pool(
             space,
             limits,
             &format!("{subject} is"),
-            "A full pool takes no writes",
+            "When it is full, writes will fail",
         ),
         None => part,
     }

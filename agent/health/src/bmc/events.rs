@@ -257,7 +257,7 @@ fn read_entry(send: IpmiTransport<'_>, id: u16) -> Result<Option<(u16, Entry)>, 
         IpmiResponse::Refused(NOT_PRESENT) => Ok(None),
         // Any other refusal is an error. Treating it as a missing entry would make old entries look new.
         IpmiResponse::Refused(code) => {
-            Err(format!("the BMC does not read its event log: completion code {code:#04x}").into())
+            Err(format!("the BMC cannot read its event log: completion code {code:#04x}").into())
         }
     }
 }

@@ -118,7 +118,7 @@ impl ServiceReader<'_> {
         let Some(path) = path.as_str() else { return Ok(Value::Null) };
         if self.requests_left == 0 {
             let reading = PartReading::ok(PartGroup::Board, "further parts", "")
-                .not_checked("the BMC has more parts than one reading covers");
+                .not_checked("the BMC has too many parts to read in one pass");
             self.parts.retain(|known| known.reading.id != reading.id);
             self.parts.push(BmcPart { reading, role: SensorRole::Plain });
             return Ok(Value::Null);
@@ -269,8 +269,8 @@ fn with_alarm(reading: PartReading, kind: PartKind, value: Option<f64>, is_criti
         PartKind::Supply if is_critical => (state, "has failed, or has no input power".to_owned()),
         PartKind::Redundancy(_) => (state, "is lost or reduced".to_owned()),
         PartKind::Supply | PartKind::Memory | PartKind::Processors | PartKind::Storage | PartKind::System => {
-            let rating = if is_critical { "critical" } else { "with a warning" };
-            (state, format!("is rated {rating} by the BMC, whose web page tells more"))
+            let rating = if is_critical { "critical" } else { "as degraded" };
+            (state, format!("is rated {rating} by the BMC. See the BMC's web page for details"))
         }
     };
     let message = format!("{} {description}", reading.name);

@@ -225,7 +225,7 @@ pub(super) fn with_broken_sensor(part: PartReading, value: Option<f64>, unit: &s
     let (value, symptom) = match value {
         Some(value) => {
             let value = format!("{value:.0} {unit}").trim_end().to_owned();
-            (value.clone(), format!("is in alarm at an implausible {value}"))
+            (value.clone(), format!("reports an alarm with an implausible reading of {value}"))
         }
         None => ("no reading".to_owned(), "has no valid reading".to_owned()),
     };
@@ -279,7 +279,7 @@ pub(super) fn with_crossed_limit(
     let (state, description, consequence) = match limit {
         CrossedLimit::UpperTemperature if is_critical => (HostFailing, "is critically hot", TOO_HOT),
         CrossedLimit::UpperTemperature => (state, "is too warm", "Check the cooling"),
-        _ if is_fan => (state, "is too slow, or has failed", "The host has less cooling"),
+        _ if is_fan => (state, "is too slow, or has failed", "The host has reduced cooling"),
         CrossedLimit::Lower => (state, "is too low", "The part may be failing"),
         CrossedLimit::Upper => (state, "is too high", "The part may be failing"),
         CrossedLimit::Unspecified => (state, "is outside its limits", "The part may be failing"),
@@ -345,6 +345,7 @@ fn judge_discrete_sensor(sensor: &SensorRecord, states: u16) -> Option<BmcPart> 
     let description = asserted.iter().map(|(.., description)| *description).collect::<Vec<_>>().join(" and ");
     let consequence = describe_consequence(sensor, state);
     let message = format!("{} {description}{consequence}", part.name);
+    // The description is also the stored key of an accepted finding, so rewording it raises the alarm again.
     Some(BmcPart { reading: part.with_finding(state, &description, &message), role })
 }
 
@@ -354,9 +355,9 @@ fn describe_consequence(sensor: &SensorRecord, state: PartHealth) -> String {
         (HostFailing, TEMPERATURE) => format!(". {TOO_HOT}"),
         (HostFailing, _) => format!(". {MAY_CRASH_WARNING}"),
         (Fault, DRIVE) => ". Its array has lost redundancy, or data".to_owned(),
-        (Fault, FAN | COOLING) => ". The host has less cooling".to_owned(),
+        (Fault, FAN | COOLING) => ". The host has reduced cooling".to_owned(),
         (Fault, SUPPLY | POWER_UNIT) if sensor.reading_type == REDUNDANCY => {
-            ". The host has no spare supply".to_owned()
+            ". The host has no redundant power supply".to_owned()
         }
         _ => String::new(),
     }

@@ -214,7 +214,7 @@ fn each_fault_has_one_alarm_with_its_consequence() {
     let faults: [(&[Sensor], &str); 10] = [
         (
             &[first, ("PS2 Status", 8, 0x6f, 3), lost_redundancy],
-            "fault: power supply 2 (PS2 Status) has failed. The host has no spare supply",
+            "fault: power supply 2 (PS2 Status) has failed. The host has no redundant power supply",
         ),
         (
             &[first, ("Status", 8, 0x6f, 9), ("Status", 8, 0x6f, 1)],
@@ -222,7 +222,7 @@ fn each_fault_has_one_alarm_with_its_consequence() {
         ),
         (
             &[first, lost_redundancy],
-            "fault: PS Redundancy has lost its redundancy. The host has no spare supply",
+            "fault: PS Redundancy has lost its redundancy. The host has no redundant power supply",
         ),
         (
             &[("DIMM A1", 0x0c, 0x6f, 0x42)],
@@ -239,7 +239,10 @@ fn each_fault_has_one_alarm_with_its_consequence() {
         ),
         (&[("CPU Temp", 1, 1, 0xc8)], "warning: CPU Temp is too warm (40 °C). Check the cooling"),
         (&[("Inlet Temp", 1, 1, 0xc3)], "fault: Inlet Temp is too low (40 °C). The part may be failing"),
-        (&[("Fan 2", 4, 7, 4), ("Fans", 4, 0x0b, 2)], "fault: Fan 2 is critical. The host has less cooling"),
+        (
+            &[("Fan 2", 4, 7, 4), ("Fans", 4, 0x0b, 2)],
+            "fault: Fan 2 is critical. The host has reduced cooling",
+        ),
     ];
     for (sensors, expected) in faults {
         assert_eq!(alarms(&FakeBmc::with(sensors).read()).join("|"), expected);
@@ -253,7 +256,7 @@ fn a_supply_that_is_pulled_out_raises_an_alarm() {
     bmc.set(&[("PS1 Status", 8, 0x6f, 1), ("PS2 Status", 8, 0x6f, NO_READING)]);
     assert_eq!(
         alarms(&bmc.read()),
-        ["fault: power supply 2 (PS2 Status) has been removed. The host has no spare supply"]
+        ["fault: power supply 2 (PS2 Status) has been removed. The host has no redundant power supply"]
     );
 }
 
@@ -460,13 +463,13 @@ fn redfish_reports_each_fault_once() {
         )),
         [
             "failing: the memory is critical. The host may crash at any moment",
-            "fault: power supply PS2 Status has failed, or has no input power. The host has no spare supply",
+            "fault: power supply PS2 Status has failed, or has no input power. The host has no redundant power supply",
             "failing: CPU1 Temp is critically hot (98 °C). The host may switch itself off",
         ]
     );
     let hidden = read_redfish(&json!({ "Status": { "Health": "Warning" } }), &Value::Null, &Value::Null);
     assert_eq!(
         alarms(&hidden),
-        ["warning: the server is rated with a warning by the BMC, whose web page tells more"]
+        ["warning: the server is rated as degraded by the BMC. See the BMC's web page for details"]
     );
 }

@@ -65,7 +65,8 @@ pub(super) fn add_to(mut part: PartReading, subject: &str, report: &Value) -> Pa
             attributes(report).find(|attribute| string_at(attribute, "/when_failed") == "now")
     {
         let name = sanitize_device_text(string_at(attribute, "/name"));
-        let message = format!("reports that {name} has reached its maker's limit. See `smartctl -A`");
+        let message =
+            format!("reports that {name} has reached the manufacturer's threshold. See `smartctl -A`");
         warnings.push((name, message));
     }
     let mut subject = subject;

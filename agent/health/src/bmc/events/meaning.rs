@@ -59,7 +59,8 @@ impl EventKind {
         } else {
             "It may be failing, and this alarm stays until you accept it"
         };
-        let finding = format!("{subject} {description}, says the BMC's event log ({details}). {consequence}");
+        let finding =
+            format!("{subject} {description}, according to the BMC's event log ({details}). {consequence}");
         let part =
             PartReading { id, tracking: PartTracking::LogEntry, ..PartReading::ok(group, subject, "") };
         Some(part.with_finding(state, key, &finding))
@@ -80,16 +81,14 @@ impl EventKind {
             (MEMORY, SENSOR_SPECIFIC, 5) | (LOGGING, SENSOR_SPECIFIC, 0 | 6) => {
                 (Warning, "has had too many corrected errors")
             }
-            (MEMORY, SENSOR_SPECIFIC, 7) | (PROCESSOR, SENSOR_SPECIFIC, 5) => {
-                (Fault, "is configured wrongly")
-            }
+            (MEMORY, SENSOR_SPECIFIC, 7) | (PROCESSOR, SENSOR_SPECIFIC, 5) => (Fault, "is misconfigured"),
             (MEMORY, SENSOR_SPECIFIC, 10) | (PROCESSOR | CHIPSET, SENSOR_SPECIFIC, 1) => {
                 (HostFailing, "has overheated")
             }
             (MEMORY, REDUNDANCY, 1 | 5) => (Fault, "has lost its mirror or spare"),
             (PROCESSOR, SENSOR_SPECIFIC, 0) => (HostFailing, "has had an internal error"),
             (PROCESSOR, SENSOR_SPECIFIC, 2) => (Fault, "has failed its self-test"),
-            (PROCESSOR, SENSOR_SPECIFIC, 3) => (Fault, "hung during the boot"),
+            (PROCESSOR, SENSOR_SPECIFIC, 3) => (Fault, "hung during boot"),
             (PROCESSOR, SENSOR_SPECIFIC, 4) => (Fault, "has not started"),
             (PROCESSOR, SENSOR_SPECIFIC, 11) | (PROCESSOR, SEVERITY, 3 | 6) => {
                 (HostFailing, "has had an uncorrectable machine check")
@@ -99,8 +98,8 @@ impl EventKind {
             }
             (BUS, SENSOR_SPECIFIC, 9 | 10) => (Fault, "has had a fatal error"),
             (BUS, SENSOR_SPECIFIC, 7) | (BUS, VENDOR_BUS_WARNING, _) => (Warning, "has had corrected errors"),
-            (BUS, SENSOR_SPECIFIC, 11) => (Warning, "runs at a reduced speed"),
-            (MEMORY | PROCESSOR, PREDICTIVE, 1) => (Warning, "expects to fail"),
+            (BUS, SENSOR_SPECIFIC, 11) => (Warning, "is throttled"),
+            (MEMORY | PROCESSOR, PREDICTIVE, 1) => (Warning, "is predicted to fail"),
             // Dell uses these events for the rate of corrected errors. So even "critical" is only a `Fault`,
             // and not `HostFailing`, which would move workloads away.
             (MEMORY | PROCESSOR | BUS, SEVERITY, 1) => (Warning, "has reached a warning level"),
