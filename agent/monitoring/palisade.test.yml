@@ -90,26 +90,26 @@ tests:
           - exp_labels: { severity: warning, job: palisade, instance: a }
             exp_annotations:
               summary: "The agent of a cannot be scraped."
-              description: "The host may still run. Run `palisade status` on another host."
+              description: "The host may still be running. Run `palisade status` on another host."
       - eval_time: 1m
         alertname: PalisadeNotQuorate
         exp_alerts:
           - exp_labels: { severity: critical, instance: a }
             exp_annotations:
-              summary: "a has no quorum, so it starts no workload and fences no host."
-              description: "Run `palisade why` on that host to see which hosts do not vote for it."
+              summary: "a has no quorum, so it cannot start workloads or fence hosts."
+              description: "Run `palisade why` on that host to see which hosts are not voting for it."
       - { eval_time: 4m, alertname: PalisadeQuorumMarginGone }
       - eval_time: 6m
         alertname: PalisadeQuorumMarginGone
         exp_alerts:
           - exp_labels: { severity: warning, instance: c }
-            exp_annotations: { summary: "c loses its quorum if one more host fails." }
+            exp_annotations: { summary: "c will lose quorum if one more host fails." }
       - eval_time: 2m
         alertname: PalisadeHostFencing
         exp_alerts:
           - exp_labels: { severity: critical, host: b, state: fencing }
             exp_annotations:
-              summary: "b is not confirmed off (state: fencing), so its workloads do not start elsewhere."
+              summary: "b is not confirmed off (state: fencing), so its workloads cannot start elsewhere."
               description: "Run `palisade why b` to see what each fence device answered. If you are sure that the host is off, run `palisade confirm b`."
       - eval_time: 11m
         alertname: PalisadeFencePathFailed
@@ -130,12 +130,12 @@ tests:
         alertname: PalisadeNotArmed
         exp_alerts:
           - exp_labels: { severity: warning, instance: a }
-            exp_annotations: { summary: "a is not fully armed. Run `palisade status` there to see why." }
+            exp_annotations: { summary: "a is not ready to run all of its workloads. Run `palisade status` there to see why." }
       - eval_time: 1m
         alertname: PalisadeJournalFailing
         exp_alerts:
           - exp_labels: { severity: critical, instance: a }
-            exp_annotations: { summary: "a cannot write its audit log, so it fences no host. Check the disk of /var/lib/palisade." }
+            exp_annotations: { summary: "a cannot write its audit log, so it cannot fence other hosts. Check the disk of /var/lib/palisade." }
       - eval_time: 1m
         alertname: PalisadeProbeFailed
         exp_alerts:
@@ -146,20 +146,20 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning }
             exp_annotations:
-              summary: "Automatic fencing is disarmed for another 30m 0s. Workloads of a lost host stay down. To arm it, run `palisade arm`."
+              summary: "Automatic fencing is disarmed for another 30m 0s. If a host fails, its workloads will stay down. To resume fencing, run `palisade arm`."
       - { eval_time: 9m, alertname: PalisadeHostDrained }
       - eval_time: 11m
         alertname: PalisadeHostDrained
         exp_alerts:
           - exp_labels: { severity: info, host: b }
-            exp_annotations: { summary: "b is drained and runs no workload. To end this, run `palisade host undrain b`." }
+            exp_annotations: { summary: "b is drained and runs no workloads. To undo this, run `palisade host undrain b`." }
       - { eval_time: 9m, alertname: PalisadeHostInMaintenance }
       - eval_time: 11m
         alertname: PalisadeHostInMaintenance
         exp_alerts:
           - exp_labels: { severity: info, host: c }
             exp_annotations:
-              summary: "c is in maintenance and is neither fenced nor powered on. To end this, run `palisade maintenance off c`."
+              summary: "c is in maintenance and will not be fenced or powered on. To end maintenance, run `palisade maintenance off c`."
       - { eval_time: 1m, alertname: PalisadeOrderRefused }
       - eval_time: 2m
         alertname: PalisadeOrderRefused
@@ -172,13 +172,13 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, host: c }
             exp_annotations:
-              summary: "c is in maintenance for longer than planned. To end this, run `palisade maintenance off c`."
+              summary: "c has been in maintenance for longer than planned. To end maintenance, run `palisade maintenance off c`."
       - eval_time: 11m
         alertname: PalisadeRunningOut
         exp_alerts:
           - exp_labels: { severity: warning, instance: a }
             exp_annotations:
-              summary: "a will run out of disk space or get too hot within two days, or its memory is failing. Its page /metrics/capacity says which."
+              summary: "a will run out of disk space or get too hot within two days, or its memory is failing. See /metrics/capacity on that host."
       - eval_time: 16m
         alertname: PalisadeReadinessLow
         exp_alerts:
@@ -195,7 +195,7 @@ tests:
         alertname: PalisadeTelemetrySpooling
         exp_alerts:
           - exp_labels: { severity: warning, instance: a }
-            exp_annotations: { summary: "a cannot reach the telemetry broker, and stores 7 events until it can." }
+            exp_annotations: { summary: "a cannot reach the telemetry broker, and is queueing 7 events until it can." }
       - { eval_time: 14m, alertname: PalisadeTelemetryLost }
       - eval_time: 16m
         alertname: PalisadeTelemetryLost
@@ -217,18 +217,18 @@ tests:
           - exp_labels: { severity: warning, job: palisade-kiel, instance: a }
             exp_annotations:
               summary: "The agent of a cannot be scraped."
-              description: "The host may still run. Run `palisade status` on another host."
+              description: "The host may still be running. Run `palisade status` on another host."
       - eval_time: 1m
         alertname: PalisadeDisarmed
         exp_alerts:
           - exp_labels: { severity: warning, job: palisade-kiel }
             exp_annotations:
-              summary: "Automatic fencing is disarmed for another 1m 0s. Workloads of a lost host stay down. To arm it, run `palisade arm`."
+              summary: "Automatic fencing is disarmed for another 1m 0s. If a host fails, its workloads will stay down. To resume fencing, run `palisade arm`."
       - eval_time: 11m
         alertname: PalisadeHostDrained
         exp_alerts:
           - exp_labels: { severity: info, job: palisade-kiel, host: b }
-            exp_annotations: { summary: "b is drained and runs no workload. To end this, run `palisade host undrain b`." }
+            exp_annotations: { summary: "b is drained and runs no workloads. To undo this, run `palisade host undrain b`." }
   - name: a backup is only as good as its last successful restore test
     interval: 1m
     input_series:
@@ -255,7 +255,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, instance: a, name: backup-shop, cause: password }
             exp_annotations:
-              summary: "The job backup-shop on a has trouble (password). Run `palisade backup list` there."
+              summary: "The job backup-shop on a has a problem (password). Run `palisade backup list` there."
   - name: a workload is down, a copy is missing, and a host has an alarm
     interval: 1m
     input_series:
@@ -279,12 +279,12 @@ tests:
         alertname: PalisadeWorkloadDown
         exp_alerts:
           - exp_labels: { severity: critical, job: p, workload: db }
-            exp_annotations: { summary: "The workload db is down. Run `palisade status` on a host to see what helps." }
+            exp_annotations: { summary: "The workload db is down. Run `palisade status` on a host to see the cause and the fix." }
       - eval_time: 15m
         alertname: PalisadeCopyMissing
         exp_alerts:
           - exp_labels: { severity: warning, job: p, workload: db, host: b }
-            exp_annotations: { summary: "The replica of db on b lacks data. Run `palisade replica list` to see why." }
+            exp_annotations: { summary: "The replica of db on b is not in sync. Run `palisade replica list` to see why." }
       - eval_time: 15m
         alertname: PalisadeAlarm
         exp_alerts:
@@ -308,4 +308,4 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: palisade }
             exp_annotations:
-              summary: "No host of palisade reports a quorum. The whole cluster is down, or Prometheus does not reach it."
+              summary: "No host of palisade has quorum. The whole cluster is down, or Prometheus cannot reach it."

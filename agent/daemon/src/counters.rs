@@ -303,7 +303,7 @@ impl Counters {
             &mut text,
             "palisade_packets_dropped_total",
             "counter",
-            "Received packets that were ignored, by reason",
+            "Incoming packets ignored, by reason",
         );
         for reason in PacketDropReason::ALL {
             let name = reason.name();
@@ -317,45 +317,37 @@ impl Counters {
             &mut text,
             "palisade_orders_refused_total",
             "counter",
-            "Signed commands that were rejected, by reason",
+            "Signed commands rejected, by reason",
         );
         for (reason, name) in OrderRefusalKind::ALL {
             let count = self.refused_orders(reason);
             let _ = writeln!(text, "palisade_orders_refused_total{{reason=\"{name}\"}} {count}");
         }
         let counters: [(&str, &str, &Counter); 16] = [
-            (
-                "palisade_orders_taken_total",
-                "Signed commands that were accepted",
-                &self.remote_orders_accepted,
-            ),
+            ("palisade_orders_taken_total", "Signed commands accepted", &self.remote_orders_accepted),
             (
                 "palisade_host_requests_total",
-                "Requests of other hosts over TCP that were answered",
+                "TCP requests from other hosts that were answered",
                 &self.peer_requests,
             ),
             (
                 "palisade_host_requests_refused_total",
-                "Connections over TCP that were closed without an answer, because no valid request of a host arrived in time",
+                "TCP connections closed unanswered because no valid host request arrived in time",
                 &self.peer_requests_refused,
             ),
             ("palisade_packets_received_total", "Valid heartbeats received", &self.heartbeats_received),
             ("palisade_packets_sent_total", "Packets sent", &self.datagrams_sent),
             ("palisade_packets_unsent_total", "Packets that the kernel did not send", &self.send_failures),
-            (
-                "palisade_witness_asks_total",
-                "Requests to the witness that were sent to the broker",
-                &self.witness_requests,
-            ),
+            ("palisade_witness_asks_total", "Witness requests sent to the broker", &self.witness_requests),
             (
                 "palisade_witness_asks_unsent_total",
-                "Requests to the witness that were dropped because the broker was unreachable or slow",
+                "Witness requests dropped because the broker was unreachable or slow",
                 &self.witness_requests_unsent,
             ),
-            ("palisade_witness_answers_total", "Valid answers of the witness", &self.witness_answers),
+            ("palisade_witness_answers_total", "Valid answers from the witness", &self.witness_answers),
             (
                 "palisade_witness_dropped_total",
-                "Messages that were not a valid answer of the witness",
+                "Messages that were not valid witness answers",
                 &self.witness_answers_dropped,
             ),
             (
@@ -370,7 +362,7 @@ impl Counters {
             ),
             (
                 "palisade_work_refused_total",
-                "Fence commands and workload operations that the agent did not begin, because too many were waiting",
+                "Fence commands and workload operations refused because too many were queued",
                 &self.work_refused_queue_full,
             ),
             (
@@ -388,7 +380,7 @@ impl Counters {
         let max_gauges: [(&str, &str, &MaxGauge); 2] = [
             (
                 "palisade_loop_longest_turn_seconds",
-                "Longest time that the agent's main loop took for one input",
+                "Longest time the agent's main loop spent on one input",
                 &self.longest_turn_us,
             ),
             (
@@ -404,12 +396,12 @@ impl Counters {
         self.detection_time.write_prometheus(
             &mut text,
             "palisade_detection_seconds",
-            "How long a lost host was silent before it was considered unreachable",
+            "Time from a host's last packet until this host considered it unreachable",
         );
         self.recovery_time.write_prometheus(
             &mut text,
             "palisade_recovery_seconds",
-            "Time from the last packet of a lost host until this host runs its workload",
+            "Time from an unreachable host's last packet until its workload was running on this host",
         );
         let gauges: [(&str, &str, &Gauge); 5] = [
             (
@@ -424,17 +416,17 @@ impl Counters {
             ),
             (
                 "palisade_spool_bytes",
-                "Size of the events that wait on the disk for the telemetry broker",
+                "Size of the events queued on disk for the telemetry broker",
                 &self.spool_bytes,
             ),
             (
                 "palisade_spool_memory_bytes",
-                "Size of the events that wait in memory because the disk cannot be written",
+                "Size of the events queued in memory because the disk cannot be written",
                 &self.spool_memory_bytes,
             ),
             (
                 "palisade_spool_failing",
-                "Whether events that wait for the telemetry broker cannot be written to the disk",
+                "Whether queued telemetry events cannot be written to disk",
                 &self.spool_failing,
             ),
         ];
@@ -446,7 +438,7 @@ impl Counters {
             &mut text,
             "palisade_spool_lost_total",
             "counter",
-            "Events that were lost before they reached the telemetry broker. A gap event reports the loss",
+            "Events lost before reaching the telemetry broker. A gap event reports the loss",
         );
         let _ = writeln!(text, "palisade_spool_lost_total {}", self.spool_lost_events.value());
         text

@@ -19,7 +19,7 @@ pub(crate) fn check_deadline(received_at: Time, now: Time) -> Result<(), String>
         return Ok(());
     }
     Err(format!(
-        "the command waited for {waited}, and its sender has stopped waiting for the answer, so nothing was done. Give the command again"
+        "the command was queued for {waited}, and its sender stopped waiting, so nothing was done. Run the command again"
     ))
 }
 
@@ -31,6 +31,6 @@ mod tests {
     fn an_order_expires_when_its_sender_stops_waiting() {
         assert_eq!(check_deadline(Time(1_000), Time(5_999)), Ok(()));
         let error = check_deadline(Time(1_000), Time(6_000)).unwrap_err();
-        assert!(error.starts_with("the command waited for 5 s, and its sender"), "{error}");
+        assert!(error.starts_with("the command was queued for 5 s, and its sender"), "{error}");
     }
 }

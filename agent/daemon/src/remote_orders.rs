@@ -139,7 +139,7 @@ impl RemoteOrderReceiver {
             if passed_verification {
                 self.counters.count_refused_order(OrderRefusalKind::Busy);
             }
-            return Err("the agent is busy or stopping. Make a new command and send it".to_owned());
+            return Err("the agent is busy or stopping. Create a new command and send it".to_owned());
         }
         let response = match tokio::time::timeout(ANSWER_TIMEOUT, answer).await {
             Ok(Ok(response)) => response,

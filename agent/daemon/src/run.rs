@@ -443,7 +443,7 @@ impl Agent {
             match tokio::time::timeout(PLAN_STEPS_TIMEOUT, self.plan_steps.wait_for_steps_to_end()).await {
                 Ok(()) => self.execute_released_actions(),
                 Err(_) => tracing::error!(
-                    "the agent stops without telling the other hosts, because the step of a plan has not ended. They will fence this host"
+                    "the agent is stopping without notifying the other hosts, because a plan step is still running. They will fence this host"
                 ),
             }
         }
@@ -452,9 +452,10 @@ impl Agent {
                 (ExitCode::SUCCESS, "this host has left the cluster")
             }
             LoopExit::Requested(ExitKind::AgentRestart) => (ExitCode::from(EXIT_RESTART), "restarting"),
-            LoopExit::Requested(ExitKind::NewIncarnation) => {
-                (ExitCode::from(EXIT_RESTART), "the agent restarts, so that this host can rejoin the cluster")
-            }
+            LoopExit::Requested(ExitKind::NewIncarnation) => (
+                ExitCode::from(EXIT_RESTART),
+                "the agent is restarting so that this host can rejoin the cluster",
+            ),
             LoopExit::Failed(error) => {
                 tracing::error!("{error}");
                 (ExitCode::FAILURE, "failed")

@@ -166,7 +166,10 @@ pub(crate) async fn query_stop_kind() -> StopKind {
     match tokio::time::timeout(STOP_QUERY_TIMEOUT, queued_job_of_own_unit()).await {
         Ok(Ok(Some(SystemdJobType::Restart))) => StopKind::Restart,
         Ok(Ok(job)) => {
-            tracing::debug!(?job, "systemd has not queued a restart of the agent's unit, so the agent stops");
+            tracing::debug!(
+                ?job,
+                "systemd has not queued a restart of the agent's unit, so the agent is stopping"
+            );
             StopKind::Stop
         }
         Ok(Err(error)) => {

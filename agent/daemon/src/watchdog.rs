@@ -102,7 +102,7 @@ impl fmt::Display for WatchdogError {
         match self {
             Self::InUse { device } => write!(
                 f,
-                "{}: another process uses this watchdog. If it is systemd, set RuntimeWatchdogSec=0 in /etc/systemd/system.conf and \
+                "{}: another process is using this watchdog. If it is systemd, set RuntimeWatchdogSec=0 in /etc/systemd/system.conf and \
                  reboot",
                 device.display()
             ),
@@ -118,12 +118,12 @@ impl fmt::Display for WatchdogError {
             ),
             Self::TimeoutDiffers { device, wanted_s, found_s } => write!(
                 f,
-                "{}: the configured time-out is {wanted_s} s, but the driver uses {found_s} s. Configure a time-out that the driver supports",
+                "{}: the configured timeout is {wanted_s} s, but the driver uses {found_s} s. Configure a timeout that the driver supports",
                 device.display()
             ),
             Self::HasPretimeout { device, pretimeout_s } => write!(
                 f,
-                "{}: its driver may stop the host {pretimeout_s} s before the time-out. Load it with pretimeout=0",
+                "{}: its driver may stop the host {pretimeout_s} s before the timeout. Load it with pretimeout=0",
                 device.display()
             ),
             Self::UnusableAsProof { device, reason } => write!(f, "{}: {reason}", device.display()),
@@ -251,7 +251,7 @@ impl<D: WatchdogDevice> OpenWatchdog<D> {
         let found_s = self
             .device
             .set_timeout_s(wanted_s)
-            .map_err(self.operation_error("cannot set the watchdog's time-out"))?;
+            .map_err(self.operation_error("cannot set the watchdog's timeout"))?;
         self.check_timeout(wanted_s, found_s)?;
 
         // Clearing the pretimeout may feed the device again. That is safe, because such a device does not
@@ -275,7 +275,7 @@ impl<D: WatchdogDevice> OpenWatchdog<D> {
         self.check_options()?;
         // Only read the timeout. Setting it would feed the device, possibly on a host without quorum.
         let found_s =
-            self.device.timeout_s().map_err(self.operation_error("cannot read the watchdog's time-out"))?;
+            self.device.timeout_s().map_err(self.operation_error("cannot read the watchdog's timeout"))?;
         self.check_timeout(whole_seconds(timeout), found_s)?;
         self.check_pretimeout()
     }

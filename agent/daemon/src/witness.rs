@@ -81,13 +81,13 @@ impl WitnessConnectionState {
             return Some((AlarmCode::WitnessBrokerFailed, message));
         }
         if self.drops_leave_announcements.load(Relaxed) {
-            let message = "the witness's broker does not pass on the topics palisade/CLUSTER/witness/left/ID, so a failover after a broken link waits for the watchdogs. Allow them in the broker's access list, then restart the broker";
+            let message = "the witness's broker does not forward the topics palisade/CLUSTER/witness/left/ID, so a failover after a broken link waits for the watchdogs. Allow them in the broker's access list, then restart the broker";
             return Some((AlarmCode::WitnessBrokerFailed, message.to_owned()));
         }
         let measured_ms = self.round_trip().map_or(0, |round_trip| round_trip.as_millis());
         if measured_ms.saturating_mul(2) >= u128::from(lease.0) {
             let message = format!(
-                "the witness is too slow: it answers in {measured_ms} ms, but must answer within timing.lease/2 ({} ms)",
+                "the witness is too slow: it answers in {measured_ms} ms, but must answer within {} ms, which is half the lease",
                 lease.0 / 2
             );
             return Some((AlarmCode::WitnessSlow, message));

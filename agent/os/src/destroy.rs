@@ -51,7 +51,7 @@ pub trait OwnershipCheck {
             Ok(_) if self.owns(path) => Ok(OwnedPath { path: path.to_owned(), exists: true }),
             Ok(_) => Err(io::Error::new(
                 ErrorKind::AlreadyExists,
-                "it was left alone, because Palisade has not made it. Move it away",
+                "it was left alone, because Palisade did not create it. Move it elsewhere",
             )),
         }
     }

@@ -115,8 +115,9 @@ fn create_temporary(folder: &Path, access: FileAccess) -> io::Result<(PathBuf, F
             opened => return opened.map(|file| (path, file)),
         }
     }
-    let message =
-        format!("no name is free for a temporary file. Remove the files {TEMPORARY_PREFIX}* in its folder");
+    let message = format!(
+        "cannot find an unused name for a temporary file. Remove the files {TEMPORARY_PREFIX}* in its folder"
+    );
     Err(io::Error::new(io::ErrorKind::AlreadyExists, message))
 }
 

@@ -85,7 +85,7 @@ impl fmt::Display for ProgramError {
                 write!(f, "{program}: no result after {} s", limit.as_secs_f32())
             }
             ProgramErrorKind::TooMuchOutput => {
-                write!(f, "{program}: the answer is larger than {} MiB", OUTPUT_MAX >> 20)
+                write!(f, "{program}: the output is larger than {} MiB", OUTPUT_MAX >> 20)
             }
             ProgramErrorKind::Failed { output, .. } => {
                 write!(f, "{program}: {} ({})", output.stderr_summary(), output.status)

@@ -145,7 +145,7 @@ impl fmt::Display for SecretError {
             }
             Self::NoKey { path } => write!(
                 f,
-                "secret {}: not a key of 64 hexadecimal digits. Make one with `palisade keygen`",
+                "secret {}: not a key of 64 hexadecimal digits. Create one with `palisade keygen`",
                 path.display()
             ),
             Self::NoCredentials { name } => write!(
@@ -374,7 +374,7 @@ mod tests {
             let path = write_secret(&dir, bad.as_bytes(), 0o600);
             let message = load_key(&SecretRef::File(path)).unwrap_err().to_string();
             assert!(
-                message.ends_with("not a key of 64 hexadecimal digits. Make one with `palisade keygen`"),
+                message.ends_with("not a key of 64 hexadecimal digits. Create one with `palisade keygen`"),
                 "{message}"
             );
         }

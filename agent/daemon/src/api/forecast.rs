@@ -56,7 +56,7 @@ pub(super) async fn forecast_departure(
         && matches!(forecast.quorum.votes, VoteSufficiency::AskedHostNotQuorate(_))
     {
         return Err(ApiError::conflict(
-            "only a host that has a quorum can tell what the loss of a host leads to".to_owned(),
+            "this host has no quorum, so it cannot predict the effect of losing a host".to_owned(),
         ));
     }
     Ok(json_response(StatusCode::OK, &with_unprotected_guests(forecast, statuses, state).await))

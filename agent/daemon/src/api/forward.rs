@@ -23,7 +23,7 @@ pub(super) async fn forward_request(
     match state.peers.send_request(host, &PeerRequest { path, caller, body }).await {
         Ok((status, body)) => Ok(build_response(status, "application/json", body)),
         Err(PeerRequestError::NotSent(error) | PeerRequestError::MaybeReceived(error)) => {
-            Err(ApiError::new(StatusCode::BAD_GATEWAY, format!("{host} cannot be asked: {error}")))
+            Err(ApiError::new(StatusCode::BAD_GATEWAY, format!("cannot query {host}: {error}")))
         }
     }
 }
@@ -36,7 +36,7 @@ pub(super) async fn forward_order(
     body: &[u8],
     state: &ApiState,
 ) -> Result<ApiResponse, ApiError> {
-    tracing::info!("{caller} gives a command that {host} has to carry out: {path}");
+    tracing::info!("{caller} issued a command that must run on {host}: {path}");
     match state.peers.send_request(host, &PeerRequest { path, caller, body: body.to_vec() }).await {
         Ok((status, body)) => match prefix_answer_with_host(host, &body) {
             Some(answer) => Ok(json_response(status, &answer)),
@@ -47,7 +47,7 @@ pub(super) async fn forward_order(
         },
         Err(PeerRequestError::NotSent(error)) => {
             let message =
-                format!("{host} has to carry out this command, and this host cannot pass it on ({error})");
+                format!("this command must run on {host}, but this host cannot forward it: {error}");
             Ok(json_response(
                 StatusCode::CONFLICT,
                 &OrderResponse::Refused { message, run_on: Some(host.to_owned()) },
@@ -61,7 +61,7 @@ pub(super) async fn forward_order(
 
 fn unknown_outcome_message(host: &str, error: &str) -> String {
     format!(
-        "{host} did not answer ({error}). It may have carried out the command: look at `palisade status` before you repeat it"
+        "{host} did not answer ({error}). It may have carried out the command, so check `palisade status` before you repeat it"
     )
 }
 

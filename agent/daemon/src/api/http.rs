@@ -55,7 +55,7 @@ pub(super) fn require_root(caller: &ApiCaller) -> Result<(), ApiError> {
     if caller.uid == 0 {
         return Ok(());
     }
-    Err(ApiError::forbidden(format!("only root may give commands, and you are {caller}")))
+    Err(ApiError::forbidden(format!("only root may run this command, and you are {caller}")))
 }
 
 pub(super) async fn read_body(request: Request<AnyBody>, max_bytes: usize) -> Result<Bytes, ApiError> {
@@ -89,7 +89,7 @@ pub(super) fn build_response(status: StatusCode, content_type: &'static str, bod
 
 /// Returns the raw HTTP response for a connection that is rejected because too many are open.
 pub(super) fn overload_response() -> String {
-    const BODY: &str = "{\"error\":\"the agent has too many open connections. Try again in a few seconds. `ss -xp` shows which processes hold them\"}\n";
+    const BODY: &str = "{\"error\":\"the agent has too many open connections. Try again in a few seconds. Run `ss -xp` to see which processes hold them\"}\n";
     let head = "HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nconnection: close";
     format!("{head}\r\ncontent-length: {}\r\n\r\n{BODY}", BODY.len())
 }

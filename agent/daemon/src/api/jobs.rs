@@ -94,8 +94,7 @@ pub(super) async fn missing_requirements(plan: &str) -> MissingRequirements {
 /// while `palisade-jobs` is stopped.
 pub(super) fn running_backups() -> Result<RunningBackups, String> {
     let jobs = palisade_client::jobs::running_backup_jobs();
-    jobs.map(|jobs| RunningBackups { jobs })
-        .map_err(|error| format!("the locks of the jobs cannot be read: {error}"))
+    jobs.map(|jobs| RunningBackups { jobs }).map_err(|error| format!("cannot read the job locks: {error}"))
 }
 
 /// Forwards one step of `palisade push`, which distributes a new configuration, to `palisade-jobs`. The agent
@@ -107,7 +106,7 @@ pub(super) async fn handle_push(body: &[u8], caller: &ApiCaller) -> PushAnswer {
         return PushAnswer::Failed("the request is not a step of `palisade push`".to_owned());
     };
     if let PushTask::Begin(arguments) = &request.task {
-        tracing::info!("{caller} asks for a step of a push: {:?}", arguments.get(..2).unwrap_or(arguments));
+        tracing::info!("{caller} requested a push step: {:?}", arguments.get(..2).unwrap_or(arguments));
     }
     ask(&JobsRequest::Push(request)).await.unwrap_or_else(PushAnswer::Failed)
 }

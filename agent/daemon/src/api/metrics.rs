@@ -152,26 +152,26 @@ fn write_membership(text: &mut PrometheusText, status: &Status) {
         "Whether this host is a member of the cluster.",
         [("", u8::from(status.admitted))],
     );
-    text.gauge("quorate", "Whether this host has a quorum.", [("", u8::from(status.quorate))]);
-    text.gauge("electorate_hosts", "Hosts that count towards the quorum.", [("", status.electorate.len())]);
+    text.gauge("quorate", "Whether this host has quorum.", [("", u8::from(status.quorate))]);
+    text.gauge("electorate_hosts", "Hosts that count towards quorum.", [("", status.electorate.len())]);
     text.gauge(
         "view_hosts",
-        "Number of hosts that can reach each other, including this host.",
+        "Hosts that can reach each other, including this host.",
         [("", status.view.len())],
     );
     text.gauge(
         "dead_hosts",
-        "Number of hosts that are confirmed off and have not returned.",
+        "Hosts that are confirmed off and have not returned.",
         [("", status.dead.len())],
     );
     text.gauge(
         "host_state",
-        "The state of a host: the label `state` names it, and the value is always 1.",
+        "A host's state, in the label `state`. Always 1.",
         status.hosts.iter().map(|host| (labels(&[("host", &host.name), ("state", host.state.name())]), 1)),
     );
     text.gauge(
         "site_state",
-        "The state of a site: the label `state` names it, and the value is always 1.",
+        "A site's state, in the label `state`. Always 1.",
         status.sites.iter().map(|site| (labels(&[("site", &site.name), ("state", site.state.name())]), 1)),
     );
     let heard_ages = status
@@ -195,7 +195,7 @@ fn write_workloads(text: &mut PrometheusText, status: &Status) {
     );
     text.gauge(
         "workload_answers",
-        "Whether a workload that runs on this host answers its `check`. Workloads without a `check` are left out.",
+        "Whether a workload on this host passes its health check, if it has one.",
         status.workloads.iter().filter_map(|workload| {
             // `Failing` means that a check has failed, but not yet often enough for the workload to count as
             // unresponsive.
@@ -217,13 +217,13 @@ fn write_witness_and_fence_paths(text: &mut PrometheusText, status: &Status) {
         paths.clone().filter_map(|path| Some((path_labels(path), decimal_seconds(path.verified_ago_ms?))));
     text.gauge("fence_path_proven_seconds", "Time since a fence device last worked.", verified_ages);
     let failed = paths.map(|path| (path_labels(path), u8::from(path.error.is_some())));
-    text.gauge("fence_path_failed", "Whether the last check of a fence device failed.", failed);
+    text.gauge("fence_path_failed", "Whether a fence device's last test failed.", failed);
 }
 
 fn write_alarms(text: &mut PrometheusText, status: &Status) {
     text.gauge(
         "not_armed",
-        "Number of workloads that this host refuses because they would start without the agent.",
+        "Workloads that this host refuses because they could start outside the agent's control.",
         [("", status.not_armed_reasons.len())],
     );
     text.gauge(
@@ -239,7 +239,7 @@ fn write_alarms(text: &mut PrometheusText, status: &Status) {
     }
     text.gauge(
         "alarms_by_code",
-        "Active alarms, by code and by the host, workload or device concerned.",
+        "Active alarms, by `code` and the `host`, `workload`, `device`, `probe`, `storage` or `part` concerned.",
         counts_by_labels,
     );
 }
@@ -247,7 +247,7 @@ fn write_alarms(text: &mut PrometheusText, status: &Status) {
 fn write_readiness(text: &mut PrometheusText, status: &Status) {
     text.gauge(
         "quorum_margin",
-        "Number of hosts that can fail at once without loss of the quorum. A negative value means that the cluster has no quorum, and needs at least that many more hosts.",
+        "Hosts that can fail at once without losing quorum. If negative, quorum needs at least that many more hosts.",
         [("", status.quorum_margin())],
     );
     let readiness = Readiness::from_status(status);
@@ -258,7 +258,7 @@ fn write_readiness(text: &mut PrometheusText, status: &Status) {
     );
     text.gauge(
         "readiness_part",
-        "How far each part of the readiness score is fulfilled, from 0 to 1.",
+        "Each component of the readiness score, 0 to 1.",
         readiness
             .parts
             .iter()
@@ -269,7 +269,7 @@ fn write_readiness(text: &mut PrometheusText, status: &Status) {
 fn write_maintenance_state(text: &mut PrometheusText, status: &Status) {
     text.gauge(
         "disarmed_seconds",
-        "Time until fencing resumes, after an operator has disarmed it.",
+        "Time until disarmed fencing resumes.",
         [("", decimal_seconds(status.disarmed_remaining_ms.unwrap_or(0)))],
     );
     text.gauge(
@@ -286,7 +286,7 @@ fn write_maintenance_state(text: &mut PrometheusText, status: &Status) {
     );
     text.gauge(
         "host_maintenance_overdue",
-        "Whether the maintenance of a host has lasted longer than planned.",
+        "Whether a host's maintenance has lasted longer than planned.",
         maintenance_times().map(|(labels, remaining_ms)| (labels, u8::from(remaining_ms == Some(0)))),
     );
 }
@@ -296,7 +296,7 @@ fn write_probes(text: &mut PrometheusText, health: &SharedHealth) {
     let probes = health.lock_probes();
     text.gauge(
         "probe_verdict",
-        "The verdict of a probe on this host: the label `verdict` names it, and the value is always 1.",
+        "A local probe's verdict, in the label `verdict`. Always 1.",
         levels.iter().flat_map(|level| level.probes.iter().map(move |probe| (level.level, probe))).map(
             |(level, probe)| {
                 let verdict = probe.verdict.to_string();
@@ -307,17 +307,13 @@ fn write_probes(text: &mut PrometheusText, health: &SharedHealth) {
     );
     text.gauge(
         "capacity",
-        "Load and capacity of this host. Values are in percent or degrees Celsius, unless the label `metric` ends in another unit.",
+        "This host's load and capacity, in percent or degrees Celsius, unless the label `metric` ends in another unit.",
         probes.last_measurements().map(|(metric, value)| (labels(&[("metric", metric)]), value)),
     );
-    text.gauge(
-        "anomalies",
-        "Number of unusual values in /metrics/capacity.",
-        [("", probes.anomalies().count())],
-    );
+    text.gauge("anomalies", "Unusual values in /metrics/capacity.", [("", probes.anomalies().count())]);
     text.gauge(
         "running_out",
-        "Number of warnings in /metrics/capacity: disks and temperatures that will reach their limit within two days, and failing memory modules.",
+        "Warnings in /metrics/capacity: disks and temperatures that will reach their limit within two days, and failing memory modules.",
         [("", probes.trend_warnings().count())],
     );
 }
@@ -325,14 +321,14 @@ fn write_probes(text: &mut PrometheusText, health: &SharedHealth) {
 fn write_verdict(text: &mut PrometheusText, verdict: &ClusterVerdict, status: &Status) {
     text.gauge(
         "verdict",
-        "The verdict on the whole cluster, as the exit status of `palisade status --check`. 0: all is well. 1: an alarm, or planned work. 2: something is down.",
+        "Exit status of `palisade status --check`. 0: healthy. 1: an alarm or planned work. 2: something is down.",
         [("", verdict.condition.exit_status())],
     );
     let members_with_coverage =
         status.coverage.iter().flat_map(|coverage| status.view.iter().map(move |host| (host, coverage)));
     text.gauge(
         "loss_covered",
-        "Whether the workloads of a member would fail over if it crashed now, by the forecast.",
+        "Whether a member's workloads are predicted to fail over if it crashes now.",
         members_with_coverage
             .map(|(host, coverage)| (labels(&[("host", host)]), u8::from(coverage.covers(host)))),
     );
@@ -341,7 +337,7 @@ fn write_verdict(text: &mut PrometheusText, verdict: &ClusterVerdict, status: &S
     let count = |name| problems.iter().filter(|problem| problem_kind(problem) == name).count();
     text.gauge(
         "problems",
-        "The problems that this host sees, without their consequences. The label `kind` is `down`, `alarm` or `planned`.",
+        "Problems that this host sees, excluding their consequences, by `kind`: `down`, `alarm` or `planned`.",
         ["down", "alarm", "planned"].map(|name| (labels(&[("kind", name)]), count(name))),
     );
     let is_down =
@@ -349,7 +345,7 @@ fn write_verdict(text: &mut PrometheusText, verdict: &ClusterVerdict, status: &S
     let workloads = if status.quorate { status.workloads.as_slice() } else { &[] };
     text.gauge(
         "workload_down",
-        "Whether a workload that should run does not, is paused, or does not answer. A host without a quorum leaves this out.",
+        "Whether a workload that should be running is stopped, paused or unresponsive. Omitted without quorum.",
         workloads.iter().map(|workload| (labels(&[("workload", &workload.name)]), u8::from(is_down(&workload.name)))),
     );
 }
@@ -373,11 +369,11 @@ fn write_last_drill(text: &mut PrometheusText, status: &Status) {
         .filter(|report| report.is_complete_drill())
         .max_by_key(|report| report.drill_number());
     let passed = drill.map(|report| ("", u8::from(report.state == NoteState::Passed)));
-    text.gauge("drill_passed", "Whether the last complete drill has passed.", passed);
+    text.gauge("drill_passed", "Whether the last completed drill passed.", passed);
     let changed_at = drill.map(|report| ("", report.time_ms / 1000));
     text.gauge(
         "drill_timestamp_seconds",
-        "When the report of that drill was last changed, since 1970.",
+        "Unix time when the last completed drill's report last changed.",
         changed_at,
     );
 }
@@ -398,22 +394,22 @@ fn write_replicas(text: &mut PrometheusText, status: &Status) {
     };
     text.gauge(
         "copy_complete",
-        "Whether the replica of a workload's data on a host has every acknowledged write.",
+        "Whether a replica is in sync: it has every acknowledged write.",
         replicas().map(|(labels, replica)| (labels, u8::from(replica.is_in_sync))),
     );
     text.gauge(
         "copy_primary",
-        "Whether a host accepts the writes of a workload whose data is replicated.",
+        "Whether a replica is the primary, which accepts writes.",
         replicas().map(|(labels, replica)| (labels, u8::from(replica.is_primary()))),
     );
     text.gauge(
         "copy_behind_bytes",
-        "How much a replica has not received from the primary. Only the primary's host reports this.",
+        "Data that a replica has not received. Reported by the primary's host.",
         replicas().filter_map(|(labels, replica)| Some((labels, replica.behind_bytes?))),
     );
     text.gauge(
         "copy_behind_seconds",
-        "The time whose writes a replica may lack. 0: it has every acknowledged write.",
+        "Time span of the writes that a replica may be missing. 0 if in sync.",
         replicas().filter_map(|(labels, replica)| {
             let lag_ms = if replica.is_in_sync {
                 0
@@ -427,33 +423,38 @@ fn write_replicas(text: &mut PrometheusText, status: &Status) {
     let self_reported_replicas = || replicas().filter(|(_, replica)| replica.has_host_answered);
     text.gauge(
         "copy_replay_behind_bytes",
-        "How much a standby has received, and not applied yet. Only its own host reports this.",
+        "Data that the local standby has received but not applied.",
         self_reported_replicas().filter_map(|(labels, replica)| Some((labels, replica.replay_behind_bytes?))),
     );
     text.gauge(
         "copy_replay_behind_seconds",
-        "How long the oldest write that a standby has received has been waiting to be applied. Only its own host reports this.",
-        self_reported_replicas().filter_map(|(labels, replica)| Some((labels, decimal_seconds(replica.server.as_ref()?.replay_delay_ms?)))),
+        "Time since the local standby received its oldest unapplied write.",
+        self_reported_replicas().filter_map(|(labels, replica)| {
+            Some((labels, decimal_seconds(replica.server.as_ref()?.replay_delay_ms?)))
+        }),
     );
     text.gauge(
         "copy_can_take_over",
-        "Whether a standby has every acknowledged write, and could take over now. Only its own host reports this.",
-        self_reported_replicas().filter(|(_, replica)| !replica.is_primary()).map(|(labels, replica)| (labels, u8::from(replica.takeover_readiness().would_succeed()))),
+        "Whether the local standby is in sync and could take over now.",
+        self_reported_replicas()
+            .filter(|(_, replica)| !replica.is_primary())
+            .map(|(labels, replica)| (labels, u8::from(replica.takeover_readiness().would_succeed()))),
     );
     text.gauge(
         "copy_takeover_seconds",
-        "How long a failover by a standby would take at most. Only its own host reports this.",
+        "Maximum time that a failover to the local standby would take.",
         self_reported_replicas()
             .filter_map(|(labels, replica)| Some((labels, decimal_seconds(replica.max_takeover_ms?)))),
     );
     text.gauge(
         "copy_restart_pending",
-        "Whether a changed setting or a new program waits for `palisade replica restart`. Only the replica's own host reports this.",
-        self_reported_replicas().map(|(labels, replica)| (labels, u8::from(!replica.restart_pending.is_empty()))),
+        "Whether the local replica needs `palisade replica restart` for a changed setting or new program.",
+        self_reported_replicas()
+            .map(|(labels, replica)| (labels, u8::from(!replica.restart_pending.is_empty()))),
     );
     text.gauge(
         "copy_single_seconds",
-        "How long a workload's data has had no second complete replica. 0: it has one.",
+        "How long a workload's data has had no second replica in sync. 0 if it has one.",
         replicated_workloads()
             .filter(|(_, replication)| {
                 replication.has_two_in_sync() || replication.no_redundancy_for_ms.is_some()
@@ -476,17 +477,17 @@ fn write_jobs(text: &mut PrometheusText, status: &Status) {
     };
     text.gauge(
         "job_interval_seconds",
-        "How often a job should run. Only the hosts that have to run the job report its metrics.",
+        "How often a job should run. Only hosts that must run a job report its metrics.",
         local_jobs().map(|(labels, job)| (labels, decimal_seconds(job.interval_ms))),
     );
     text.gauge(
         "job_succeeded_seconds",
-        "Time since the begin of the last successful run of a job on this host.",
+        "Time since a job's last successful run on this host started.",
         local_jobs().filter_map(|(labels, job)| Some((labels, decimal_seconds(job.last_success_ago_ms?)))),
     );
     text.gauge(
         "job_trouble",
-        "A job has failed, hangs or warns: the label `cause` names the kind, and the value is always 1.",
+        "A job's failure, hang or warning, in the label `cause`. Always 1.",
         local_jobs().filter_map(|(_, job)| {
             let cause = serde_json::to_value(job.cause?).ok()?;
             Some((labels(&[("name", &job.name), ("cause", cause.as_str()?)]), 1))
@@ -495,24 +496,24 @@ fn write_jobs(text: &mut PrometheusText, status: &Status) {
     let running = || local_jobs().filter_map(|(labels, job)| Some((labels, job.progress.as_ref()?)));
     text.gauge(
         "job_done_bytes",
-        "The bytes that the present step of a running job has done.",
+        "Bytes processed in a running job's current step.",
         running().map(|(labels, progress)| (labels, progress.done_bytes)),
     );
     text.gauge(
         "job_total_bytes",
-        "The bytes that the present step of a running job has to do. 0: not known.",
+        "Total bytes in a running job's current step. 0 if unknown.",
         running().map(|(labels, progress)| (labels, progress.total_bytes)),
     );
     let restore_tests =
         || local_jobs().filter_map(|(labels, job)| Some((labels, job.last_restore_test.as_ref()?)));
     text.gauge(
         "proven_loss_seconds",
-        "How old the data of a backup was at its last restore test.",
+        "Age of a backup's data at its last restore test.",
         restore_tests().map(|(labels, restore_test)| (labels, decimal_seconds(restore_test.data_age_ms))),
     );
     text.gauge(
         "proven_recovery_seconds",
-        "How long the last restore test took, until the restored copy answered.",
+        "Duration of the last restore test, until the restored workload responded.",
         restore_tests().map(|(labels, restore_test)| (labels, decimal_seconds(restore_test.recovery_ms))),
     );
 }

@@ -57,7 +57,7 @@ pub(super) async fn clear_failures_for_move(
         return Ok(None);
     }
 
-    let reason = format!("try again on {target}, for a move");
+    let reason = format!("retry on {target} for a move");
     let start =
         UnresolvedOrder { kind: OrderKind::Start, target_host: String::new(), reason, ..order.clone() };
     let (reply, answer) = oneshot::channel();
@@ -84,8 +84,10 @@ pub(super) async fn clear_failures_for_move(
         if workload.should_run()
             && matches!(workload.local_state, LocalWorkloadState::Stopping | LocalWorkloadState::Stopped)
         {
-            let message =
-                format!("workload {} leaves {}, and may run on {target} again", order.subject, status.host);
+            let message = format!(
+                "workload {} is moving off {}, and may run on {target} again",
+                order.subject, status.host
+            );
             return Ok(Some(OrderResponse::Accepted { message }));
         }
         if !is_blocked(workload) {

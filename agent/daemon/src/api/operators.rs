@@ -62,7 +62,7 @@ pub(super) fn check_operators(
     now: SystemTime,
 ) -> Result<String, ApiError> {
     if TokenRole::needed_for(kind).is_none() {
-        return Err(ApiError::forbidden(format!("only root on a host may give the command `{}`", kind.name)));
+        return Err(ApiError::forbidden(format!("only root on a host may run the command `{}`", kind.name)));
     }
     let mut names: Vec<&str> = Vec::new();
     for secret in secrets {
@@ -70,7 +70,7 @@ pub(super) fn check_operators(
             tokens.authenticate(secret, now).map_err(|error| ApiError::forbidden(error.to_string()))?;
         if !token.role.can_give(kind) {
             return Err(ApiError::forbidden(format!(
-                "the token of {} has the role {}, which may not give this command",
+                "the token of {} has the role {}, which does not permit this command",
                 token.name, token.role
             )));
         }
@@ -82,7 +82,11 @@ pub(super) fn check_operators(
         let status = StatusCode::from_u16(NEEDS_SECOND_OPERATOR_STATUS).unwrap_or(StatusCode::FORBIDDEN);
         return Err(ApiError::new(
             status,
-            format!("`{}` needs two operators, and only {} has given it", kind.name, join_with_and(&names)),
+            format!(
+                "`{}` needs two operators, but only {} has requested it",
+                kind.name,
+                join_with_and(&names)
+            ),
         ));
     }
     Ok(join_with_and(&names))

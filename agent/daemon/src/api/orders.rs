@@ -264,7 +264,7 @@ fn record_override(
     let Some(outcome) = power_check.describe_override() else { return Ok(()) };
     let record = Operator {
         ordered_by: caller.to_string(),
-        order_description: format!("pass the confirmation of {host} on to {executing_host}"),
+        order_description: format!("forward the confirmation of {host} to {executing_host}"),
         outcome,
         subject: AlarmSubject { host: Some(host.to_owned()), ..AlarmSubject::default() },
         ..Operator::default()
@@ -292,7 +292,7 @@ pub(super) async fn handle_reload(
     let reason = match reason {
         Some(reason) => {
             let reason = check_reason(&reason).map_err(ApiError::bad_request)?;
-            Some(format!("{caller} ordered a reload of the configuration: {reason}"))
+            Some(format!("{caller} requested a configuration reload: {reason}"))
         }
         None => None,
     };

@@ -172,7 +172,7 @@ fn record_peer_attempts(
 /// peer failed to reach any port that was reachable in the past. Otherwise it is `Reached` if the peer
 /// reached at least one port.
 fn summarise(ports: &[SocketAddr], attempts: &Attempts, cluster: &Cluster) -> PeerCheckResult {
-    let mut result = PeerCheckResult::NeverReached("an address that its configuration lacks".to_owned());
+    let mut result = PeerCheckResult::NeverReached("an address that is not in its configuration".to_owned());
     for port in ports {
         let (message, earlier) = match attempts.get(port) {
             None => continue,

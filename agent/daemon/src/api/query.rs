@@ -53,7 +53,7 @@ impl Query {
                 Some(("before", number)) if let Ok(number) = number.parse() => parsed.before = Some(number),
                 Some(("from", number)) if let Ok(number) = number.parse() => parsed.from = number,
                 Some(_) | None => {
-                    let message = "a query may have only the parts host=NAME, site=NAME, how=drain|leave|crash|drill|outage, at=HOST, plan=NAME, names=NAME,NAME, even_if_on=true, before=NUMBER and from=NUMBER";
+                    let message = "a query accepts only the parameters host=NAME, site=NAME, how=drain|leave|crash|drill|outage, at=HOST, plan=NAME, names=NAME,NAME, even_if_on=true, before=NUMBER and from=NUMBER";
                     return Err(ApiError::bad_request(message.to_owned()));
                 }
             }

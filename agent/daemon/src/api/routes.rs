@@ -146,7 +146,7 @@ fn check_access(path: &str, method: &Method, caller: &ApiCaller) -> Result<(), A
         return Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, format!("{path} accepts only {allowed}")));
     }
     if caller.forwarded_by.is_some() && parse_order_path(path).is_none() && !is_peer_path(path) {
-        return Err(ApiError::forbidden(format!("{path} is only on the host's own socket")));
+        return Err(ApiError::forbidden(format!("{path} is available only on the host's local socket")));
     }
     Ok(())
 }
@@ -296,7 +296,7 @@ async fn read_power_for_peer(
     {
         return Ok(json_response(StatusCode::OK, &reading));
     }
-    Err(ApiError::new(StatusCode::NOT_FOUND, "this host cannot read such a fence device".to_owned()))
+    Err(ApiError::new(StatusCode::NOT_FOUND, "this host cannot read this kind of fence device".to_owned()))
 }
 
 async fn read_last_job_run(query: Query, state: &ApiState) -> Result<ApiResponse, ApiError> {

@@ -141,7 +141,9 @@ impl ApiState {
         };
         match tokio::time::timeout(timeout, run).await {
             Ok(Some(result)) => Ok(result),
-            Ok(None) | Err(_) => Err(ApiError::unavailable("a disk of this host does not answer".to_owned())),
+            Ok(None) | Err(_) => {
+                Err(ApiError::unavailable("a disk on this host is not responding".to_owned()))
+            }
         }
     }
 }

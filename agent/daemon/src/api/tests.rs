@@ -105,7 +105,7 @@ fn orders_from_unprivileged_users_are_forbidden() {
             assert_eq!(code, StatusCode::FORBIDDEN);
             assert_eq!(
                 body,
-                "{\"error\":\"only root may give commands, and you are uid 1000 (process 9)\"}\n"
+                "{\"error\":\"only root may run this command, and you are uid 1000 (process 9)\"}\n"
             );
         }
         assert!(receiver.try_recv().is_err());

@@ -172,7 +172,7 @@ async fn parse_response<T: serde::de::DeserializeOwned>(response: ApiResponse) -
         Ok(ErrorBody { error }) => ApiError::new(status, error),
         Err(_) => ApiError::new(
             StatusCode::BAD_GATEWAY,
-            format!("the answer of another host is not valid: {parse_error}"),
+            format!("another host sent an invalid response: {parse_error}"),
         ),
     })
 }

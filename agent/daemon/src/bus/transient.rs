@@ -147,7 +147,7 @@ impl SystemdManager {
             std::env::var("CREDENTIALS_DIRECTORY").map(|dir| format!("CREDENTIALS_DIRECTORY={dir}"));
         let environment: Vec<String> = credentials.into_iter().chain(["LANG=C".to_owned()]).collect();
         let properties = vec![
-            ("Description", Variant::from("Palisade: reads the health of this host")),
+            ("Description", Variant::from("Palisade: host health checks")),
             ("Type", Variant::from("exec")),
             ("DefaultDependencies", Variant::from(false)),
             ("CollectMode", Variant::from("inactive-or-failed")),

@@ -28,7 +28,7 @@ impl ProbeDriver for probe::GuestAgent {
             domain = listing.and_then(|(listing, _)| DomainRef::find_in_list(&listing.output, &name));
         }
         let Some(domain) = domain else {
-            return ProbeSample::NotMeasurable("libvirt does not list the guest".to_owned());
+            return ProbeSample::NotMeasurable("libvirt does not list the VM".to_owned());
         };
         let seconds = timeout.as_secs().max(1).to_string();
         let ping = ["qemu-agent-command", "--timeout", &seconds, "--cmd", r#"{"execute":"guest-ping"}"#];
@@ -36,13 +36,13 @@ impl ProbeDriver for probe::GuestAgent {
         match context.run_program(&ping, timeout + AGENT_SYNC_ALLOWANCE).await {
             Ok((exit, took_us)) if exit.status.success() => ProbeSample::Answered { took_us },
             Ok((exit, _)) if VirshRefusal::GuestAgentSilent.is_reported_in(&exit.output) => {
-                ProbeSample::Refused("the guest agent does not answer".to_owned())
+                ProbeSample::Refused("the guest agent is not responding".to_owned())
             }
             Ok((exit, _)) => ProbeSample::NotMeasurable(format!(
-                "{}. The guest needs the package qemu-guest-agent, and the channel org.qemu.guest_agent.0",
+                "{}. The VM needs the package qemu-guest-agent, and the channel org.qemu.guest_agent.0",
                 palisade_libvirt::extract_errors(&exit.output)
             )),
-            Err(_) => ProbeSample::NotMeasurable("libvirt does not answer".to_owned()),
+            Err(_) => ProbeSample::NotMeasurable("libvirt is not responding".to_owned()),
         }
     }
 }

@@ -76,7 +76,7 @@ async fn resolve(
     } else if let ProbeSample::NotMeasurable(error) = outcome {
         Err(error)
     } else {
-        Err("no name server answers".to_owned())
+        Err("no name server responded".to_owned())
     }
 }
 

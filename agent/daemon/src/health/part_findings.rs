@@ -182,7 +182,7 @@ impl PartFindings {
     pub(super) fn load(&self) {
         let accepted: AcceptedFindings = content_or_default(
             ACCEPTED_FINDINGS.read(Path::new(ACCEPTED_FINDINGS_PATH)),
-            "findings that were accepted raise alarms again",
+            "previously accepted findings will raise alarms again",
         );
         let remembered: RememberedParts = content_or_default(
             HOST_PARTS.read(Path::new(HOST_PARTS_PATH)),
@@ -197,7 +197,7 @@ impl PartFindings {
             self.lock().restore(remembered, now);
         } else {
             tracing::info!(
-                "this host runs on another machine now, so its earlier parts and findings are forgotten"
+                "this host now runs on different hardware, so its earlier parts and findings were discarded"
             );
         }
         let parts = self.lock().remembered(&stored_machine);

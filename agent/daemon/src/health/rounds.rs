@@ -97,7 +97,7 @@ impl Round {
     async fn run(self) {
         let started = timeout(START_TIMEOUT, self.send_request()).await;
         let started = started
-            .unwrap_or_else(|_| Err(format!("it has not answered within {} s", START_TIMEOUT.as_secs())));
+            .unwrap_or_else(|_| Err(format!("it did not respond within {} s", START_TIMEOUT.as_secs())));
         self.record_start(started.as_ref().err().map(String::as_str));
         let Ok((mut results, child)) = started else { return };
         let mut line = Vec::new();
@@ -123,7 +123,7 @@ impl Round {
     fn record_start(&self, error: Option<&str>) {
         let failure = error.map(|error| {
             let message = format!(
-                "this host's hardware and disks are not checked, because `palisade` does not run: {error}"
+                "this host's hardware and disks are not checked, because `palisade` cannot be run: {error}"
             );
             PartReading::ok(PartGroup::Services, "health checks", "").with_finding(
                 PartHealth::Fault,
@@ -147,7 +147,7 @@ impl Round {
         let (mut stream, child) = spawn_program(self.started_at).await?;
         let mut line = serde_json::to_vec(&self.request).map_err(|error| error.to_string())?;
         line.push(b'\n');
-        let exited_early = |_| "it has ended at once".to_owned();
+        let exited_early = |_| "it exited immediately".to_owned();
         stream.write_all(&line).await.map_err(exited_early)?;
         stream.read_u8().await.map_err(exited_early)?;
         Ok((BufReader::new(stream), child))

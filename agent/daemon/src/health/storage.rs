@@ -51,7 +51,7 @@ async fn check_mount(
             if let Ok(Err(reason)) =
                 context.guard.run(timeout, move || mount.store_mount(&point, mounter)).await
             {
-                tracing::warn!("cannot remember the mount of a storage: {reason}");
+                tracing::warn!("cannot record where a storage is mounted: {reason}");
             }
             Ok(())
         }

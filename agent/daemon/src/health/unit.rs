@@ -23,7 +23,7 @@ impl ProbeDriver for probe::Unit {
             // A failure of systemd or D-Bus says nothing about the unit, which may still be running.
             Ok(Err(error)) => ProbeSample::NotMeasurable(error.to_string()),
             Err(_) => ProbeSample::NotMeasurable(format!(
-                "systemd has not answered within {} ms",
+                "systemd did not respond within {} ms",
                 timeout.as_millis()
             )),
         }

@@ -127,7 +127,7 @@ impl fmt::Display for AppendError {
         match self {
             Self::QueueFull => write!(
                 f,
-                "the audit log's disk is too slow: more than {MAX_QUEUED_RECORDS} records or {MAX_QUEUED_BYTES} bytes wait for it"
+                "the audit log's disk is too slow: more than {MAX_QUEUED_RECORDS} records or {MAX_QUEUED_BYTES} bytes are waiting to be written"
             ),
             Self::TooLong { bytes } => {
                 write!(

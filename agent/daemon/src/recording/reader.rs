@@ -61,7 +61,7 @@ impl fmt::Display for SegmentReadError {
             Self::Head => f.write_str("the recording cannot be replayed, because its beginning is damaged"),
             Self::UnsupportedLayout { layout } => write!(
                 f,
-                "the recording has layout {layout}, and this version reads only {OLDEST_LAYOUT} to {LAYOUT_VERSION}. Replay it with the version that \
+                "the recording has layout {layout}, but this version reads only {OLDEST_LAYOUT} to {LAYOUT_VERSION}. Replay it with the version that \
                  recorded it"
             ),
             Self::Configuration(error) => {
@@ -116,7 +116,7 @@ impl fmt::Display for SegmentEnding {
         match self {
             Self::Complete => f.write_str("complete"),
             Self::Unterminated => f.write_str(
-                "the recording has no end mark, because it is still being written or the agent was killed",
+                "the recording has no end marker, because it is still being written or the agent was killed",
             ),
             Self::Gap { lost_inputs } => {
                 write!(

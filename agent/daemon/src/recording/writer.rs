@@ -163,7 +163,7 @@ impl<S: RecordingStorage> Writer<S> {
         let mut bytes = MAGIC.to_vec();
         if !frame::append(&mut bytes, head) {
             return Err(io::Error::other(
-                "the snapshot of the agent's state is too large to be recorded, so `palisade replay` cannot repeat the decisions of this time",
+                "the snapshot of the agent's state is too large to be recorded, so `palisade replay` cannot replay the decisions from this period",
             ));
         }
         if let Err(error) = self.disk.write(&mut file, &bytes) {
@@ -203,7 +203,7 @@ impl<S: RecordingStorage> Writer<S> {
         let fits = frame::append(&mut bytes, &body)
             && current.len.saturating_add(bytes.len() as u64) <= self.options.max_segment_bytes;
         if !fits {
-            return Err(io::Error::other("the file for the inputs of the engine has no room for this input"));
+            return Err(io::Error::other("the recording file has no room for this input"));
         }
         if let Err(error) = self.disk.write(&mut current.file, &bytes) {
             // Remove any partially written frame. If that fails too, the reader will report the incomplete

@@ -236,10 +236,10 @@ fn invalid_orders_are_refused_with_a_specific_error() {
     assert!(matches!(fixture.refusal(&expires_before_creation, now), RemoteOrderError::Expired { .. }));
     // If the host's clock is wrong, the order is refused, and the message points to the clock.
     for (now, expected) in [
-        ("07:05:01", "Make a new command, or set the clock"),
-        ("08:01:00", "Make a new command, or set the clock"),
-        ("06:58:59", "made at 2026-11-01T07:00:00Z, but this host's time is 2026-11-01T06:58:59Z"),
-        ("06:01:00", "Set the clock that is wrong"),
+        ("07:05:01", "Create a new command, or correct whichever clock"),
+        ("08:01:00", "Create a new command, or correct whichever clock"),
+        ("06:58:59", "created at 2026-11-01T07:00:00Z, but this host's time is 2026-11-01T06:58:59Z"),
+        ("06:01:00", "Correct whichever clock is wrong"),
     ] {
         let refusal = fixture.refusal(&valid, now).to_string();
         assert!(refusal.contains(expected), "{now}: {refusal}");
@@ -426,7 +426,7 @@ fn the_receiver_refuses_replayed_expired_and_unsigned_orders_with_a_reason() {
     let accepted_order = submitted.try_recv().unwrap();
     assert!(accepted_order.action.is_ok() && accepted_order.ordered_by == "anna (signed order)");
     for (reason, expected_signer, expected_description) in [
-        ("this command was accepted before", "anna (signed order)", "fence h1 (its BMC burnt)"),
+        ("this command was already accepted", "anna (signed order)", "fence h1 (its BMC burnt)"),
         ("expired at", "bert (signed order)", "fence h1 (its BMC burnt)"),
         ("the command is not signed", "unknown", "a command without an operator's signature"),
     ] {

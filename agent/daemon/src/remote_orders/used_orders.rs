@@ -113,7 +113,7 @@ impl UsedOrdersFile {
             .collect();
         if orders.len() >= MAX_STORED_ORDERS {
             return Err(RemoteOrderError::NotRecorded(format!(
-                "the limit of {MAX_STORED_ORDERS} commands within ten minutes is reached. Wait ten minutes, then make a new command"
+                "the limit of {MAX_STORED_ORDERS} commands within ten minutes is reached. Wait ten minutes, then create a new command"
             )));
         }
         orders.push(UsedOrder { nonce: order.nonce.clone(), expires_ms: unix_ms(order.expires_at) });

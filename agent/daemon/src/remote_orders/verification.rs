@@ -142,7 +142,7 @@ impl fmt::Display for RemoteOrderError {
             Self::Malformed { line } => {
                 write!(
                     f,
-                    "line {line} of the command is not valid. Make the command with the agent's version of `palisade`"
+                    "line {line} of the command is not valid. Create the command with the agent's version of `palisade`"
                 )
             }
             Self::InvalidContent(problem) => write!(f, "the command is not valid: {problem}"),
@@ -159,28 +159,28 @@ impl fmt::Display for RemoteOrderError {
             Self::ValidityTooLong => {
                 write!(
                     f,
-                    "the command is valid for too long: at most {} min are allowed. Make a new command",
+                    "the command is valid for too long: at most {} min are allowed. Create a new command",
                     VALIDITY_MAX.as_secs() / 60
                 )
             }
             Self::DatedInFuture { created_at, now } => write!(
                 f,
-                "the command was made at {}, but this host's time is {}. Set the clock that is wrong",
+                "the command was created at {}, but this host's time is {}. Correct whichever clock is wrong",
                 time(created_at),
                 time(now)
             ),
             Self::Expired { expires_at, now } => write!(
                 f,
-                "the command expired at {}, and this host's time is {}. Make a new command, or set the clock that is wrong",
+                "the command expired at {}, and this host's time is {}. Create a new command, or correct whichever clock is wrong",
                 time(expires_at),
                 time(now)
             ),
             Self::Replayed => {
-                f.write_str("this command was accepted before, and is valid only once. Make a new one")
+                f.write_str("this command was already accepted, and is valid only once. Create a new one")
             }
             Self::ClockWentBack { newest_order_at, now } => write!(
                 f,
-                "this host's clock shows {}, but this host has already accepted a command that was made at {}. Correct the clock",
+                "this host's clock shows {}, but this host has already accepted a command that was created at {}. Correct the clock",
                 time(now),
                 time(newest_order_at)
             ),
@@ -241,7 +241,7 @@ fn verify_signatures<'a>(
     }
     if signatures.len() > MAX_SIGNATURES {
         return Err(RemoteOrderError::InvalidContent(format!(
-            "more than {MAX_SIGNATURES} signatures are not allowed"
+            "at most {MAX_SIGNATURES} signatures are allowed"
         )));
     }
     let mut signers: Vec<&Operator> = Vec::new();

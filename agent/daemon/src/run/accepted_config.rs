@@ -65,7 +65,7 @@ impl AcceptedConfig {
 
     pub(super) fn store(&self, config: ConfigWithText) {
         if let Err(error) = accepted::clear_rejected() {
-            tracing::warn!(%error, "cannot remove the mark of a rejected configuration file from {RUN_DIR}");
+            tracing::warn!(%error, "cannot remove the marker for a rejected configuration file from {RUN_DIR}");
         }
         if let Err(error) = self.0.save(String::from(config).as_bytes()) {
             tracing::warn!(%error, "cannot save the configuration to {RUN_DIR}/{FILE_NAME}, so a restart will need a valid configuration file");

@@ -39,7 +39,7 @@ impl Agent {
                 // agent exits before it sends the heartbeat.
                 if let Err(error) = self.save_state(&state) {
                     return Some(LoopExit::Failed(format!(
-                        "the agent stops, because it cannot save its state in /run/palisade: {error}"
+                        "the agent is stopping, because it cannot save its state in /run/palisade: {error}"
                     )));
                 }
             }
@@ -148,7 +148,7 @@ impl Agent {
             // it would halt the host early, and few drivers support it.
             let reset_warning = self.cluster.watchdog.as_ref().map(|watchdog| {
                 format!(
-                    ". Unless the quorum returns, the watchdog resets this host within {}",
+                    ". Unless quorum returns, the watchdog will reset this host within {}",
                     watchdog.timeout
                 )
             });

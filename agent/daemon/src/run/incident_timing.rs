@@ -86,7 +86,7 @@ impl IncidentTimingTracker {
             return;
         }
         let message = format!(
-            "workload {name} has missed its target: it was back {} after the loss of its host, and the target is {target}. `palisade why {name}` shows what took the time",
+            "workload {name} missed its recovery target: it was back {} after its host failed, but the target is {target}. Run `palisade why {name}` to see what took so long",
             format_seconds(duration_ms)
         );
         tracing::warn!("{message}");

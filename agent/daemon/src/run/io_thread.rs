@@ -381,7 +381,7 @@ impl Controller {
                 ControlRequest::StartWatchdogFeeder(device) => {
                     tokio::spawn(async move {
                         if let Err(error) = crate::watchdog::feeder::start(device).await {
-                            tracing::warn!("cannot start the feeder of the watchdog: {error}");
+                            tracing::warn!("cannot start the watchdog feeder: {error}");
                         }
                     });
                 }

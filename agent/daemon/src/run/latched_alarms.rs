@@ -48,7 +48,7 @@ impl AlarmGroup {
             && let Ok(content) = serde_json::to_vec(&self.by_workload)
             && let Err(error) = file.save(&content)
         {
-            tracing::warn!(%error, "cannot write to /run/palisade, so a restart of the agent ends the alarm {}", self.code.stored_key());
+            tracing::warn!(%error, "cannot write to /run/palisade, so restarting the agent will clear the alarm {}", self.code.stored_key());
         }
     }
 

@@ -139,7 +139,7 @@ fn spawn_step_killer() -> Option<oneshot::Receiver<()>> {
     let (done, steps_ended) = oneshot::channel();
     let thread = std::thread::Builder::new().name("palisade-steps".to_owned()).stack_size(STACK_BYTES);
     if let Err(error) = thread.spawn(move || kill_steps_until_gone(done)) {
-        tracing::error!("cannot start the thread that ends the steps of plans: {error}");
+        tracing::error!("cannot start the thread that stops plan steps: {error}");
     }
     Some(steps_ended)
 }
@@ -164,7 +164,7 @@ fn kill_steps_until_gone(done: oneshot::Sender<()>) {
         if is_stuck && !has_warned {
             has_warned = true;
             tracing::error!(
-                "the step of a plan cannot be ended ({survivor}). Until it has ended, this host neither leaves nor joins the cluster, so the other hosts may fence it"
+                "a plan step cannot be stopped: {survivor}. Until it exits, this host can neither leave nor join the cluster, so the other hosts may fence it"
             );
         }
         wait::pause(if is_stuck { STUCK_THRESHOLD } else { POLL_INTERVAL });

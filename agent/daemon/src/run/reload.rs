@@ -198,7 +198,7 @@ impl Agent {
     pub(super) fn send_control(&self, request: ControlRequest) {
         if self.io_senders.control.try_send(request).is_err() {
             tracing::error!(
-                "the new configuration was applied only partly. Run `systemctl reload palisade` again"
+                "the new configuration was only partly applied. Run `systemctl reload palisade` again"
             );
         }
     }

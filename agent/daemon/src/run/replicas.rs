@@ -97,7 +97,7 @@ impl Agent {
                         ..AlarmSubject::default()
                     };
                     let message = format!(
-                        "the replica of {name} on {host} is further behind than `target.loss` allows ({target}). `palisade replica list {name}` shows what it does"
+                        "the replica of {name} on {host} is further behind than the data loss target of {target}. Run `palisade replica list {name}` to see its state"
                     );
                     alarms.push((subject, message));
                 }
@@ -126,7 +126,7 @@ fn apply_keeper_report(replica: &mut ReplicaStatus, details: &ReplicaDetails, re
         // takeover would need. The keeper's reason replaces the engine's, and the two times are added.
         if details.server.is_some() && report_age_ms > KEEPER_SILENCE_LIMIT_MS {
             replica.takeover_obstacle = Some(format!(
-                "the keeper of the replica has not reported for {}",
+                "the replica's keeper process has not reported for {}",
                 format_duration(report_age_ms)
             ));
         } else if details.takeover_obstacle.is_some() {
@@ -159,7 +159,7 @@ pub(super) fn new_generation_nonce() -> Result<u64, String> {
     let mut bytes = [0; 8];
     match SystemRandom::new().fill(&mut bytes) {
         Ok(()) => Ok(u64::from_le_bytes(bytes)),
-        Err(_) => Err("the system has no random numbers".to_owned()),
+        Err(_) => Err("cannot get random numbers from the kernel".to_owned()),
     }
 }
 
@@ -184,11 +184,11 @@ pub(super) fn describe_lost_writes(status: &Status, id: WorkloadId, now: SystemT
     let newer_host_names = newer_hosts.join(" and ");
     vec![
         format!(
-            "{name} starts with the replica on {local_host}. All writes that are only on {newer_host_names} are lost, although clients were told that they are safe. {}",
+            "{name} starts with the replica on {local_host}. All writes that exist only on {newer_host_names} are lost, even though they were acknowledged to clients. {}",
             describe_data_age(local_replica, now)
         ),
         format!(
-            "never start {newer_host_names} without a network connection to {local_host}. There, the accepted loss would not be known, and {name} could start with the other data"
+            "never start {newer_host_names} without a network connection to {local_host}. The accepted data loss is not recorded there, so {name} could start with conflicting data"
         ),
     ]
 }
@@ -199,19 +199,21 @@ fn describe_data_age(local_replica: &ReplicaStatus, now: SystemTime) -> String {
     let format_utc = |time: SystemTime| humantime::format_rfc3339_seconds(time).to_string();
     let newest_write = local_replica.newest_write_ms.map(from_unix_ms);
     let newest_write =
-        newest_write.map(|time| format!("this replica has the writes until {}", format_utc(time)));
+        newest_write.map(|time| format!("this replica has all writes up to {}", format_utc(time)));
     let out_of_sync_since = local_replica
         .out_of_sync_for_ms
         .and_then(|ms| Some((ms, now.checked_sub(Duration::from_millis(ms))?)));
     let out_of_sync_since = out_of_sync_since.map(|(ms, time)| {
-        format!("this replica has not followed for {}, since {}", format_duration(ms), format_utc(time))
+        format!("this replica has been out of sync for {}, since {}", format_duration(ms), format_utc(time))
     });
     match (newest_write, out_of_sync_since) {
         (Some(newest_write), Some(out_of_sync_since)) => {
             format!("As far as {local_host} knows, {out_of_sync_since}, and {newest_write}")
         }
         (Some(fact), None) | (None, Some(fact)) => format!("As far as {local_host} knows, {fact}"),
-        (None, None) => format!("{local_host} does not know how old its replica is: `palisade why` may tell"),
+        (None, None) => {
+            format!("{local_host} does not know how old its replica is. Run `palisade why` to look for clues")
+        }
     }
 }
 
@@ -267,13 +269,13 @@ mod tests {
         assert_eq!(
             warnings(local_replica, replica("a", true)),
             [
-                "shop starts with the replica on b. All writes that are only on a are lost, although clients were told that they are safe. As far as b knows, this replica has not followed for 12 min, since 2026-11-30T00:41:20Z, and this replica has the writes until 2026-11-30T00:41:16Z",
-                "never start a without a network connection to b. There, the accepted loss would not be known, and shop could start with the other data",
+                "shop starts with the replica on b. All writes that exist only on a are lost, even though they were acknowledged to clients. As far as b knows, this replica has been out of sync for 12 min, since 2026-11-30T00:41:20Z, and this replica has all writes up to 2026-11-30T00:41:16Z",
+                "never start a without a network connection to b. The accepted data loss is not recorded there, so shop could start with conflicting data",
             ]
         );
         let [first, _] = warnings(replica("b", false), replica("a", false)).try_into().unwrap();
         assert!(
-            first.ends_with("b does not know how old its replica is: `palisade why` may tell"),
+            first.ends_with("b does not know how old its replica is. Run `palisade why` to look for clues"),
             "{first}"
         );
     }

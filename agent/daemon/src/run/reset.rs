@@ -24,13 +24,13 @@ const CLUSTER_FILES: [&str; 5] = ["configuration", "since", "losses", "split-bra
 pub fn check_has_left() -> Result<(), String> {
     let reason = match load_state(&state_file()?) {
         Ok(Some(state)) if !is_outside_cluster(&state) => {
-            "the agent has ended without leaving the cluster".to_owned()
+            "the agent exited without leaving the cluster".to_owned()
         }
         Ok(Some(_) | None) => return Ok(()),
         Err(error) => error,
     };
     Err(format!(
-        "{reason}, so its workloads may still run. Run `systemctl start palisade`, or reboot this host, then run the same command again"
+        "{reason}, so its workloads may still be running. Run `systemctl start palisade`, or reboot this host, then run the same command again"
     ))
 }
 

@@ -40,7 +40,7 @@ impl StateAgesFile {
             && let (Some(file), Ok(content)) = (&self.file, serde_json::to_vec(&self.ages))
             && let Err(error) = file.save(&content)
         {
-            tracing::debug!(%error, "cannot keep when alarms began: {PATH}");
+            tracing::debug!(%error, "cannot save the start times of alarms: {PATH}");
         }
     }
 }

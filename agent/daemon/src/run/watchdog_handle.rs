@@ -161,7 +161,7 @@ impl WatchdogHandle {
         let device = settings.device.display();
         if self.disarm_error.is_some() || Path::new(HALF_STOPPED_MARKER).try_exists().unwrap_or(true) {
             return Err(format!(
-                "{device} has refused to stop, and may no longer reset this host. Reboot the host"
+                "{device} refused to stop, and may no longer be able to reset this host. Reboot the host"
             ));
         }
         match self.verdict {
@@ -172,7 +172,7 @@ impl WatchdogHandle {
                 Ok(())
             }
             TrialVerdict::NeedsMarginSecs(margin) => Err(format!(
-                "{device} has reset this host too late in its test. Write `margin = \"{margin}s\"` under [watchdog], and run `palisade push`"
+                "{device} reset this host too late in its test. Set `margin = \"{margin}s\"` under [watchdog], and run `palisade push`"
             )),
             TrialVerdict::Failed => Err(format!(
                 "{device} has failed its test. Enable the watchdog in the firmware's settings, or use another one. {HOW_TO_TEST}"
@@ -273,7 +273,7 @@ impl WatchdogHandle {
         timeout: Duration,
         engine: &Engine,
     ) -> Result<(), String> {
-        let too_late = || "the agent was held up while it armed the watchdog".to_owned();
+        let too_late = || "the agent stalled while it was starting the watchdog".to_owned();
         if self.device.is_none() {
             // Only one process can open the device. If the feeder has not released it yet, the engine will
             // order another attempt.
@@ -397,7 +397,7 @@ impl WatchdogHandle {
     pub(super) fn alarms(&self) -> impl Iterator<Item = (AlarmCode, String)> {
         let failure = match &self.disarm_error {
             Some(error) => Some(format!(
-                "{error}. The agent goes on feeding it, but it may still reset this host. Use another watchdog"
+                "{error}. The agent keeps feeding it, but it may still reset this host. Use another watchdog"
             )),
             None => self.feeder_alarm(),
         };
@@ -424,11 +424,11 @@ impl WatchdogHandle {
         }
         let consequence = match (self.short_timeout, self.pending_short_timeout()) {
             (Some(_), _) => "a restart of the agent may reset this host",
-            (None, Some(_)) => "a failover waits for the long timeout",
+            (None, Some(_)) => "a failover has to wait for the long timeout",
             (None, None) => return None,
         };
         Some(format!(
-            "the feeder of the watchdog does not start, so {consequence}. See `journalctl -u palisade -u palisade-watchdog`"
+            "the watchdog feeder failed to start, so {consequence}. See `journalctl -u palisade -u palisade-watchdog`"
         ))
     }
 

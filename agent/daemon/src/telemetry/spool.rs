@@ -142,7 +142,7 @@ impl<S: SpoolStorage> Spool<S> {
         if contents.torn_bytes > 0 {
             tracing::warn!(
                 bytes = contents.torn_bytes,
-                "the agent removed an event for central monitoring that a crash had cut off"
+                "removed an event for central monitoring that was truncated by a crash"
             );
         }
 

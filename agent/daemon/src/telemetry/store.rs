@@ -82,7 +82,7 @@ pub(super) fn segment_gap(
             }
             Ok(SpoolRead::Event { .. } | SpoolRead::End { .. }) => break,
             Err(error) => {
-                tracing::warn!(%error, "old events for central monitoring are deleted to make room for new events. The old events cannot be read, so the report of the deleted events may lack their ids");
+                tracing::warn!(%error, "old events for central monitoring are being deleted to make room for new ones. They cannot be read, so the gap event may not have their ids");
                 extend_gap(&mut gap, EventGap::without_ids(end.saturating_sub(1), end - next_number));
                 break;
             }

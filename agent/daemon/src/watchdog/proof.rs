@@ -93,7 +93,7 @@ impl WatchdogKernelInfo {
                 "the driver of this watchdog does not use the kernel's watchdog core, so it is not known when it resets this host. Set runs_while_frozen = false, or use another watchdog",
             ),
             Some(_) if is_virtual && !never_paused => Some(
-                "the watchdog of a virtual machine stops while the machine is paused or migrated, so it proves no death. Set \
+                "the watchdog of a virtual machine stops while the machine is paused or migrated, so it cannot prove that this host is dead. Set \
                  runs_while_frozen = false, or never_paused = true if this machine is never paused or migrated",
             ),
             Some(_) => None,
@@ -110,7 +110,7 @@ impl WatchdogKernelInfo {
         };
         if !runs_during_reboot {
             return Some(
-                "the kernel stops this watchdog when the host reboots. If the reboot then hangs, workloads could run on while the other hosts count this host as dead. Add watchdog.stop_on_reboot=0 to the kernel's command line and reboot the host, or set runs_while_frozen = false",
+                "the kernel stops this watchdog when the host reboots. If the reboot then hangs, workloads could keep running while the other hosts count this host as dead. Add watchdog.stop_on_reboot=0 to the kernel's command line and reboot the host, or set runs_while_frozen = false",
             );
         }
         if self.stop_on_panic.as_deref() == Some("Y") {

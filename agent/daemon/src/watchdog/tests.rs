@@ -314,10 +314,7 @@ mod in_a_guest {
         crate::testing::assert_disposable_machine();
         let error = OpenWatchdog::open(Path::new(DEVICE), Duration::from_secs(100_000)).unwrap_err();
         assert!(
-            matches!(
-                error,
-                WatchdogError::OperationFailed { step: "cannot set the watchdog's time-out", .. }
-            ),
+            matches!(error, WatchdogError::OperationFailed { step: "cannot set the watchdog's timeout", .. }),
             "{error}"
         );
         assert_eq!(read_attribute("state"), "inactive");

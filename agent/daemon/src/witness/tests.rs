@@ -183,5 +183,5 @@ fn safe_10_a_slow_round_trip_raises_an_alarm() {
     }
     let (code, alarm) = state.alarm(palisade_proto::Duration::ms(1000)).unwrap();
     assert_eq!(code, AlarmCode::WitnessSlow);
-    assert!(alarm.contains("within timing.lease/2 (500 ms)"), "{alarm}");
+    assert!(alarm.contains("within 500 ms, which is half the lease"), "{alarm}");
 }

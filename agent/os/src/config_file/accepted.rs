@@ -45,7 +45,7 @@ fn load_file_or_copy(path: &Path, copy: &Path, rejected: &Path) -> Result<Usable
     let file_error = match &loaded {
         Ok(config) if read_text(rejected).is_ok_and(|text| text == config.text()) => {
             format!(
-                "{}: the agent has rejected this file, and `palisade check config` shows why",
+                "{}: the agent has rejected this file. Run `palisade check config` to see why",
                 path.display()
             )
         }

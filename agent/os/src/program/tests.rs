@@ -50,7 +50,7 @@ fn output_collects_both_streams_up_to_the_size_limit() {
     let missing = output(&mut Command::new("/nonexistent"), TimeLimit::QUICK_QUERY).unwrap_err();
     assert_eq!(missing.to_string(), "/nonexistent: No such file or directory (os error 2)");
     let large = output(&mut shell(&format!("head -c {} /dev/zero", OUTPUT_MAX + 1)), TimeLimit::QUICK_QUERY);
-    assert_eq!(large.unwrap_err().to_string(), "/bin/sh: the answer is larger than 64 MiB");
+    assert_eq!(large.unwrap_err().to_string(), "/bin/sh: the output is larger than 64 MiB");
 }
 
 #[test]

@@ -113,8 +113,7 @@ async fn receive<S: AsyncRead + Unpin>(
 ) -> io::Result<Vec<u8>> {
     let length = usize::try_from(stream.read_u32_le().await?).map_err(io::Error::other)?;
     if !(SEAL_OVERHEAD..=max_bytes + SEAL_OVERHEAD).contains(&length) {
-        let description =
-            format!("a message of {length} bytes is announced, and at most {max_bytes} are allowed");
+        let description = format!("the message has {length} bytes, but the limit is {max_bytes}");
         return Err(io::Error::new(io::ErrorKind::InvalidData, description));
     }
     // The buffer grows as data arrives, so that announcing a large message does not allocate memory.
@@ -132,7 +131,7 @@ fn random_bytes() -> io::Result<[u8; RANDOM_LEN]> {
     let mut random = [0; RANDOM_LEN];
     SystemRandom::new()
         .fill(&mut random)
-        .map_err(|_| io::Error::other("the kernel gives no random numbers"))?;
+        .map_err(|_| io::Error::other("cannot get random numbers from the kernel"))?;
     Ok(random)
 }
 

@@ -93,7 +93,7 @@ async fn serve(link: SocketAddr, state: Arc<ApiState>, permits: Arc<Semaphore>) 
                 if !has_warned {
                     has_warned = true;
                     tracing::warn!(
-                        "cannot listen on TCP {link} for requests of other hosts, will retry: {error}"
+                        "cannot listen on TCP {link} for requests from other hosts, will retry: {error}"
                     );
                 }
                 tokio::time::sleep(BIND_RETRY_INTERVAL).await;

@@ -141,7 +141,7 @@ impl PeerClient {
         let request = PeerRequest { path, caller: ApiCaller::AGENT, body: Vec::new() };
         match self.send_request(name, &request).await {
             Ok((status, body)) if status.is_success() => Ok(body),
-            Ok((status, _)) => Err(format!("its agent answers {status}")),
+            Ok((status, _)) => Err(format!("its agent returned {status}")),
             Err(PeerRequestError::NotSent(error) | PeerRequestError::MaybeReceived(error)) => Err(error),
         }
     }

@@ -141,19 +141,19 @@ fn the_error_says_which_host_is_unreachable_and_why() {
         let h0 = start_h0(&cluster);
         let refused = ask(&h0, "/v1/workload/move", r#"{"host":"db","reason":"x"}"#).await;
         assert_eq!(refused.0, 409);
-        let expected = "h1 has to carry out this command, and this host cannot pass it on (TCP 127.0.0.1:";
+        let expected = "this command must run on h1, but this host cannot forward it: TCP 127.0.0.1:";
         assert!(refused.1.contains(expected) && refused.1.contains("\"run_on\":\"h1\""), "{}", refused.1);
         // Only h1 knows what the order would put at risk, so a preview must fail instead of returning an
         // empty list.
         let preview = ask(&h0, "/v1/workload/move/losses", r#"{"host":"db","reason":"x"}"#).await;
-        assert!(preview.0 == 502 && preview.1.contains("h1 cannot be asked"), "{preview:?}");
+        assert!(preview.0 == 502 && preview.1.contains("cannot query h1"), "{preview:?}");
         // SAFE-7: if h1 has a different key, h0 notices that in the handshake, before it sends the order.
         let (_h1, mut received_orders, _) = start_h1(&cluster, 2);
         let refused = ask(&h0, "/v1/host/drain", ORDER).await;
         assert!(refused.0 == 409 && refused.1.contains("\"run_on\":\"h1\""), "{}", refused.1);
         let status_response = ask(&h0, "/v1/status?at=h1", "").await;
         assert!(
-            status_response.0 == 502 && status_response.1.contains("h1 cannot be asked: TCP"),
+            status_response.0 == 502 && status_response.1.contains("cannot query h1: TCP"),
             "{}",
             status_response.1
         );
@@ -213,7 +213,7 @@ fn safe_12_the_number_of_idle_connections_is_limited() {
             idle_connections.push(stream);
         }
         let (status, body) = ask(&h0, "/v1/status?at=h1", "").await;
-        assert!(status == 502 && body.contains("h1 cannot be asked"), "{status} {body}");
+        assert!(status == 502 && body.contains("cannot query h1"), "{status} {body}");
         assert!(counters.peer_requests_refused.value() >= 1);
         idle_connections.clear();
         while ask(&h0, "/v1/status?at=h1", "").await.0 != 200 {}

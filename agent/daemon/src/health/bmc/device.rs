@@ -81,7 +81,7 @@ impl fmt::Display for LocalBmcError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Device(error) => write!(f, "{error}"),
-            Self::Silent => f.write_str("the BMC does not answer"),
+            Self::Silent => f.write_str("the BMC is not responding"),
             Self::Malformed => f.write_str("the BMC's answer is not valid"),
             Self::CompletionCode(code) => {
                 write!(f, "the BMC rejected the request with completion code {code:#04x}")

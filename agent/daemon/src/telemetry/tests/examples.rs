@@ -97,7 +97,7 @@ fn the_examples_match_the_encoded_messages() {
         nonce: "000102030405060708090a0b0c0d0e0f".to_owned(),
         time_ms: unix_ms(time),
         accepted: false,
-        message: "this command was accepted before, and is valid only once. Make a new one".to_owned(),
+        message: "this command was already accepted, and is valid only once. Create a new one".to_owned(),
     };
     assert_matches_example("order.json", &serde_json::to_vec(&answer).unwrap());
     let health = crate::health::example_health();
