@@ -60,10 +60,10 @@ impl BackupContext {
         let known: Vec<&str> = self.cluster.backups.iter().map(|backup| backup.name.as_str()).collect();
         if self.guest_backup().is_some_and(|backup| backup.settings.name == name) {
             format!(
-                "backup `{name}` saves each guest under its own name. Name one of those that `palisade backup list` shows"
+                "backup `{name}` saves each VM under its own name. Run `palisade backup list`, and use one of the names that it shows"
             )
         } else if known.is_empty() {
-            format!("there is no backup `{name}`. To add one, write a [[backup]] into {CONFIG_PATH}")
+            format!("there is no backup `{name}`. To create it, add a [[backup]] to {CONFIG_PATH}")
         } else {
             format!("there is no backup `{name}`. Configured: {}", known.join(", "))
         }
@@ -98,7 +98,7 @@ impl BackupContext {
                 "{reason}. Run this command on the host that runs the workload"
             ))),
             Some(JobAssignment::Unknown) | None => Err(CommandError::failed(
-                "the agent does not know yet what this host runs. See `palisade status`",
+                "the agent does not know yet which workloads run on this host. Run `palisade status`",
             )),
         }
     }
@@ -117,7 +117,7 @@ impl BackupContext {
         if !backup.settings.tasks().any(|enabled| enabled == task) {
             let name = &backup.settings.name;
             return Err(CommandError::usage(format!(
-                "backup `{name}` has no job {}. Switch it on in its [[backup]] in {CONFIG_PATH}",
+                "backup `{name}` has no job {}. Enable it in its [[backup]] in {CONFIG_PATH}",
                 job.name()
             )));
         }
@@ -146,7 +146,7 @@ pub(crate) fn warn_of_older_releases(backup: &LocalBackup) {
         let Ok(peer_status) = agent_socket::status_of_host(Path::new(AGENT_SOCKET), host) else { continue };
         if peer_status.version.is_some_and(|version| version.starts_with("0.4.")) {
             eprintln!(
-                "warning: {host} has release 0.4, whose next backup of this workload may delete this one. Upgrade {host} before the workload moves there"
+                "warning: {host} runs release 0.4, whose next backup of this workload may delete this one. Upgrade {host} before the workload moves there"
             );
         }
     }
@@ -156,7 +156,7 @@ pub(crate) fn warn_of_older_releases(backup: &LocalBackup) {
 pub(crate) fn set_pin(backup: &LocalBackup, id: Option<&str>, note: Option<&str>) -> CommandResult {
     let results = backup.set_pin(id, note, &operator_reason(None));
     let state =
-        if note.is_some() { "is pinned" } else { "is not pinned, and stays as long as `keep` wants it" };
+        if note.is_some() { "is pinned" } else { "is not pinned, so the retention policy applies to it" };
     for snapshot in results.iter().flatten() {
         print(&format!(
             "snapshot {} of {} in {} {state}\n",
@@ -171,7 +171,7 @@ pub(crate) fn set_pin(backup: &LocalBackup, id: Option<&str>, note: Option<&str>
     if results.is_empty() {
         let name = &backup.settings.name;
         return Err(CommandError::failed(format!(
-            "there is no such backup. `palisade backup list {name}` shows the ids"
+            "there is no such backup. Run `palisade backup list {name}` to see the ids"
         )));
     }
     let failures: Vec<String> =
@@ -193,10 +193,10 @@ pub(crate) fn describe_covered_guests(cluster: &Cluster) -> Vec<String> {
             None => excluded.push(format!("{} (not saved)", workload.name)),
         }
     }
-    saved.push("each guest that is protected later".to_owned());
+    saved.push("any VM that is protected later".to_owned());
     let mut lines = vec![format!("backup `{name}` saves {}", join_with_and(&saved))];
     if !excluded.is_empty() {
-        lines.push(format!("backup `{name}` leaves out {}", join_with_and(&excluded)));
+        lines.push(format!("backup `{name}` excludes {}", join_with_and(&excluded)));
     }
     lines
 }
@@ -209,21 +209,18 @@ pub(crate) fn create_repositories(backup: &LocalBackup, recreate: bool) -> Resul
     let is_guest_template = backup.settings.is_guest_backup() && backup.workload.is_none();
     for repository in repositories.iter().filter(|repository| created.contains(&repository.location)) {
         if is_guest_template {
-            print(&format!(
-                "prepared {} for the repositories of the guests\n",
-                repository.configured_location
-            ));
+            print(&format!("prepared {} for the repositories of the VMs\n", repository.configured_location));
         } else {
             print(&format!("created the repository {}\n", repository.location));
         }
     }
     if !created.is_empty() && repositories.iter().any(|repository| repository.password.is_some()) {
-        print("Keep a copy of the password apart from the hosts: without it, no backup can be restored\n");
+        print("Keep a copy of the password outside the cluster. Without it, no backup can be restored\n");
     }
     if let Some(command) = backup.server_prune_command()
         && !is_guest_template
     {
-        print(&format!("To delete old backups, let the server run this command every day:\n  {command}\n"));
+        print(&format!("To delete old backups, run this command daily on the backup server:\n  {command}\n"));
     }
     Ok(())
 }
@@ -265,12 +262,12 @@ pub(crate) fn run_job(job: &str, prepare: impl FnOnce() -> std::io::Result<()>) 
     let outcome = match record.last_outcome(files.is_running()) {
         Some(outcome) if has_new_run => outcome,
         Some(_) | None => {
-            let message = format!("{} has not run to its end. `journalctl -u {unit}` shows why", job);
+            let message = format!("{} did not finish. Run `journalctl -u {unit}` to see why", job);
             return Err(CommandError::failed(message));
         }
     };
     if let Some(reason) = outcome.failure {
-        return Err(CommandError::failed(format!("{reason}. `journalctl -u {unit}` shows the log")));
+        return Err(CommandError::failed(format!("{reason}. Run `journalctl -u {unit}` to see the log")));
     }
     let warning = outcome.warning.map(|warning| format!("warning: {warning}\n"));
     print(&format!("{}\n{}", outcome.result, warning.unwrap_or_default()));
@@ -279,7 +276,7 @@ pub(crate) fn run_job(job: &str, prepare: impl FnOnce() -> std::io::Result<()>) 
 
 fn wait_until_finished(files: &JobFiles<'_>, state: &str) {
     if files.is_running() {
-        eprintln!("{} {state}. The command waits for its end", files.0);
+        eprintln!("{} {state}. Waiting for it to finish", files.0);
     }
     wait::until_true(Duration::MAX, POLL_INTERVAL, || !files.is_running());
 }
@@ -304,7 +301,7 @@ pub(crate) fn wait_for_backups(workload: &str) {
         };
         if is_running() {
             eprintln!(
-                "backup {} is running on {host}, so the move waits for its end. To end the backup instead, add --no-wait",
+                "backup {} is running on {host}. Waiting for it to finish before the move. To cancel the backup instead, add --no-wait",
                 backup.name
             );
         }

@@ -118,7 +118,7 @@ fn replace_shared_guids(
                 *login = mac_login;
             }
             Err((_, reason)) => errors.push(format!(
-                "{}: another BMC has the same GUID, and the MAC address cannot replace it: {reason}",
+                "{}: another BMC has the same GUID, and the MAC address cannot be used instead: {reason}",
                 host.name
             )),
         }
@@ -129,8 +129,7 @@ fn replace_shared_guids(
 fn unconfirmed_identity_note(host: &str, login: &IpmiLogin) -> String {
     let kind = ipmi::identity_name(&login.identity);
     format!(
-        "note: {host}: the BMC at {} reports the {kind} {}. Compare this {kind} with the one on the web page of {host}'s BMC, \
-         because {host} itself could not confirm it\n",
+        "note: {host}: the BMC at {} reports the {kind} {}. {host} could not confirm this {kind}, so compare it with the one in the web interface of {host}'s BMC\n",
         login.address,
         login.identity.digits()
     )
@@ -402,7 +401,7 @@ fn verify_login(host: DraftHost, password: &[u8]) -> Result<(), BmcLoginError> {
             Err(refused_error("the BMC account lacks permission to control power. Give the account operator privilege in the BMC".to_owned()))
         }
         Ok(DeviceResponse::Acknowledged | DeviceResponse::AlreadyInState | DeviceResponse::Reading(_)) => Err(refused_error(
-            "internal error: the driver of the fence device gave an unexpected answer".to_owned(),
+            "internal error: the driver of the fence device returned an unexpected result".to_owned(),
         )),
         Err(failure) => {
             let reason = format!("{failure}{}", failure_hint(device.kind.hints(), &failure));

@@ -72,7 +72,7 @@ impl HostWorkloads {
             let Some(workload) = changing else { return Some(status) };
             if started_at.elapsed() >= TIMEOUT {
                 print(&format!(
-                    "warning: the parts of workload {} on {host} are still changing. To see the cause, run `palisade status`\n",
+                    "warning: the parts of workload {} on {host} are still being updated. To see the cause, run `palisade status`\n",
                     workload.name
                 ));
                 return Some(status);

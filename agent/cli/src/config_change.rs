@@ -47,7 +47,7 @@ pub(crate) fn load_config_to_push() -> Result<ConfigWithText, CommandError> {
     let losses =
         active_config().map(|active| active.cluster().protection_losses(file.cluster())).unwrap_or_default();
     for loss in losses {
-        eprintln!("warning: this also pushes an earlier edit of cluster.toml, by which {loss}");
+        eprintln!("warning: this also pushes an earlier edit of cluster.toml. With that edit, {loss}");
     }
     Ok(file)
 }
@@ -82,7 +82,7 @@ pub(crate) fn edit_or_advise_manual_push(
     before: &ConfigWithText,
     change: impl FnOnce(&mut ConfigEditor<'_>),
 ) -> Result<ConfigChange, CommandError> {
-    edit_or_advise(before, "Change the file by hand, then run `palisade push`", change)
+    edit_or_advise(before, "Edit the file by hand, then run `palisade push`", change)
 }
 
 /// Changes the text of `cluster.toml`. If that fails, the error message ends with `advice`.
@@ -115,7 +115,7 @@ pub(crate) fn confirm_changes(
     }
     if active_config().is_some_and(|active| active.text() != before.text()) {
         summary += &format!(
-            "{CONFIG_PATH} on this host has other changes that are not in use yet. They are copied to every host too\n"
+            "{CONFIG_PATH} on this host has other changes that are not in use yet. They will be copied to every host too\n"
         );
     }
     for effect in effects {

@@ -103,7 +103,7 @@ impl ConfigFindings {
             }
             PartKind::Drbd(Drbd { resource }) if lacks_guest_volumes(workload, resource) => {
                 self.warnings.push(in_workload(format!(
-                    "this host lacks the volumes of the guest. Run `palisade host replace {}` on its other host",
+                    "this host lacks the volumes of the VM. Run `palisade host replace {}` on the VM's other host",
                     local_host
                 )));
             }
@@ -141,7 +141,7 @@ impl ConfigFindings {
                 && std::env::var_os("CREDENTIALS_DIRECTORY").is_none()
             {
                 self.skipped.push(format!(
-                    "{owner}: not checked, because systemd gives credential `{name}` only to palisade.service"
+                    "{owner}: not checked, because systemd provides credential `{name}` only to palisade.service"
                 ));
                 continue;
             }
@@ -177,7 +177,7 @@ impl ConfigFindings {
         let key = secret::load_key(secret)?;
         match seen_keys.iter().find(|(_, seen)| seen.expose() == key.expose()) {
             Some((other_owner, _)) => self.errors.push(format!(
-                "{owner} is a copy of {other_owner}, so one theft exposes both. Make a new key with `palisade keygen`"
+                "{owner} is a copy of {other_owner}, so stealing one exposes both. Create a new key with `palisade keygen`"
             )),
             None => seen_keys.push((owner.to_owned(), key)),
         }
@@ -235,12 +235,12 @@ fn password_mistake(password: &[u8]) -> Option<&'static str> {
     let is_quoted = text.len() > 2 && text.starts_with('"') && text.ends_with('"');
     if text.contains('\n') {
         return Some(
-            "the file has several lines, which all count as the password. Leave only the line with the password",
+            "the file has several lines, and all of them are read as the password. Remove every line except the password",
         );
     }
     if text.char_indices().any(|(offset, _)| find_unicode_space(text, offset).is_some()) {
         return Some(
-            "the password contains a special space, which looks like an ordinary one. Type the password again",
+            "the password contains a Unicode space that looks like an ordinary one. Type the password again",
         );
     }
     if is_quoted {
@@ -272,7 +272,7 @@ fn device_error(cluster: &Cluster, device: &Device) -> Option<String> {
         if !output.status.success() {
             let key = key.display();
             return Some(format!(
-                "device `{name}`: identity {key} must be a private SSH key without a passphrase. Make one with \
+                "device `{name}`: identity {key} must be a private SSH key without a passphrase. Create one with \
                  `ssh-keygen -t ed25519 -N '' -f FILE`"
             ));
         }
@@ -286,7 +286,7 @@ fn device_error(cluster: &Cluster, device: &Device) -> Option<String> {
     let ip = ssh.address.ip();
     let known_hosts = ssh.known_hosts.display();
     Some(format!(
-        "device `{name}`: {known_hosts} has no host key of {host}. Run `ssh-keyscan -p {port} {ip} >>{known_hosts}`, then compare the added key with the host key on that machine"
+        "device `{name}`: {known_hosts} has no host key for {host}. Run `ssh-keyscan -p {port} {ip} >>{known_hosts}`, then compare the added key with the host key on that machine"
     ))
 }
 
@@ -311,8 +311,7 @@ pub(crate) fn unknown_machine_message(cluster: &Cluster) -> Option<String> {
         return None;
     }
     Some(format!(
-        "no [[host]] of the configuration has this machine's UUID, {machine}, so the agent cannot start on this machine. To get its \
-         [[host]], run `palisade describe`"
+        "no [[host]] in the configuration has this machine's UUID, {machine}, so the agent cannot start on this machine. Run `palisade describe` to print a [[host]] for it"
     ))
 }
 
@@ -325,7 +324,7 @@ mod tests {
         for (password, expected_text) in [
             ("\"hunter2\"", "a quotation mark"),
             ("hunter2\nold: hunter1", "several lines"),
-            ("hunter\u{a0}2", "a special space"),
+            ("hunter\u{a0}2", "a Unicode space"),
         ] {
             let reason = password_mistake(password.as_bytes()).unwrap();
             assert!(reason.contains(expected_text) && !reason.contains("hunter"), "{reason}");

@@ -65,7 +65,7 @@ impl<'a> NewDataGeneration<'a> {
         })?;
         for absent in replication.replicas.iter().filter(|replica| replica.state == ReplicaRole::Unknown) {
             print(&format!(
-                "warning: {0} is absent, and does not know that its replica of {1} is outdated. Start {0} only while {2} is running\n",
+                "warning: {0} is unreachable, and does not know that its replica of {1} is outdated. Start {0} only while {2} is running\n",
                 absent.host, self.workload, self.host
             ));
         }
@@ -76,14 +76,14 @@ impl<'a> NewDataGeneration<'a> {
     fn check_announced(&self, replication: &ReplicationStatus) -> Result<(), String> {
         if !replication.has_generation_after(self.previous) {
             return Err(format!(
-                "the agent on {} has restarted, and has forgotten that its data of {} is the newest. Run the command again",
+                "the agent on {} has restarted, and no longer knows that its data of {} is the newest. Run the command again",
                 self.host, self.workload
             ));
         }
         let unaware = replication.unaware_of_generation.join(" and ");
         if !unaware.is_empty() {
             return Err(format!(
-                "{unaware} has not confirmed that the data of {} on {} is the newest. See `palisade status` on {unaware}",
+                "{unaware} has not confirmed that the data of {} on {} is the newest. Run `palisade status` on {unaware}",
                 self.workload, self.host
             ));
         }
@@ -94,7 +94,7 @@ impl<'a> NewDataGeneration<'a> {
         let stored = replication.replica_on(self.host).and_then(|replica| replica.data_generation);
         if stored.is_none() || stored != replication.data_generation {
             return Err(format!(
-                "{0} has not recorded on its disk that its data of {1} is the newest. See `palisade replica list {1}` on {0}",
+                "{0} has not recorded on disk that its data of {1} is the newest. Run `palisade replica list {1}` on {0}",
                 self.host, self.workload
             ));
         }
@@ -141,7 +141,7 @@ pub(crate) fn await_origin_generation(
             return Ok(());
         }
         Err(format!(
-            "the agent has not accepted the data of {workload} on {host} as the origin. See `palisade replica list {workload}`"
+            "the agent has not accepted the data of {workload} on {host} as the origin. Run `palisade replica list {workload}`"
         ))
     })?;
     generation.await_stored()

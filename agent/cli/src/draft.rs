@@ -99,8 +99,8 @@ impl DraftCluster {
     pub(crate) fn to_toml(&self) -> String {
         let sites = self.preferred_site.as_deref().map(|site| {
             format!(
-                "# The site that goes on if only the link between the sites breaks.\npreferred_site = {}\n\
-                 # If a round trip between the sites, or to the witness, takes more than 40 ms, remove the # and run `palisade push`.\n\
+                "# The site that keeps running if only the link between the sites fails.\npreferred_site = {}\n\
+                 # If a round trip between the sites, or to the witness, takes more than 40 ms, uncomment the next line and run `palisade push`.\n\
                  #profile = \"wan\"\n",
                 quote_toml(site)
             )
@@ -109,16 +109,16 @@ impl DraftCluster {
             "# To change the cluster, edit this file on one host and run `palisade push` there. All settings: man 5 palisade.toml\n\n\
              # The cluster's permanent name, and the key that protects the packets between the hosts.\n\
              [cluster]\nname = {}\nkeys = [ {{ id = 1, file = \"/etc/palisade/cluster.key\" }} ]\n{}\n\
-             # \"shadow\": fences are only recorded, and no host is switched off. `palisade start` changes this to \"enforce\".\n\
+             # \"shadow\": fences are only recorded, and no host is powered off. `palisade start` changes this to \"enforce\".\n\
              [fencing]\nmode = \"shadow\"\n",
             quote_toml(&self.name),
             sites.unwrap_or_default()
         );
         if self.bmcs_only_from_own_site {
-            text += "# The BMC of a host is reached only from its own site.\npower_from = \"site\"\n";
+            text += "# A host's BMC is reachable only from its own site.\npower_from = \"site\"\n";
         }
         text += &timing_table(self.independent_links);
-        text += "\n# Workloads move away from a host that is about to fail, such as by its memory. No virtual machine is restarted for it.\n\
+        text += "\n# Move workloads off a host that is about to fail, for example because of memory errors. No VM is restarted for this.\n\
                  [health]\non_failing_hardware = \"drain\"\n";
         if let Some(broker) = &self.broker_lines {
             let _ = write!(
@@ -144,7 +144,7 @@ impl DraftCluster {
         for (index, workload) in self.workloads.iter().enumerate() {
             let _ = write!(
                 text,
-                "\n# The agents run {} on one of these hosts at a time, on the first one if possible. Leave the unit disabled.\n\
+                "\n# The agents run {} on one of these hosts at a time, on the first one if possible. Keep the unit disabled.\n\
                  [[workload]]\nid = {}\nname = {}\nhosts = [{}]\nsystemd = {{ unit = {} }}\n",
                 without_control_characters(&workload.unit),
                 index + 1,
@@ -199,7 +199,7 @@ impl DraftHost {
         };
         match &self.bmc {
             Some(BmcAccess::Ipmi(bmc)) => format!(
-                "# The BMC of host {0}, with which the other hosts switch {0} off. The {4} makes sure that this is the right BMC.\n\
+                "# The BMC of host {0}, which the other hosts use to power {0} off. The {4} ensures that this is the right BMC.\n\
                  {1}{2}\n{3}",
                 without_control_characters(&self.name),
                 device("ipmi", bmc.address, &bmc.user),
@@ -212,7 +212,7 @@ impl DraftHost {
                 ipmi::identity_name(&bmc.identity),
             ),
             Some(BmcAccess::Redfish(bmc)) => format!(
-                "# The BMC of host {0}, with which the other hosts switch {0} off. It must report the UUID in `machine`.\n\
+                "# The BMC of host {0}, which the other hosts use to power {0} off. It must report the UUID in `machine`.\n\
                  {1}# The certificate of this BMC. If the BMC gets a new certificate, replace this file, then run `palisade push`.\n\
                  ca = {2}\n",
                 without_control_characters(&self.name),

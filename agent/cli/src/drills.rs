@@ -34,16 +34,16 @@ pub(crate) struct DrillOptions {
     /// The reason for the drill, which is written to its report.
     #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     reason: String,
-    /// Only show what would happen, and whether the drill would be refused. Exit status 1: it would.
+    /// Only show what would happen, and whether the drill would be refused. Exits with 1 if it would be refused.
     #[arg(long, conflicts_with_all = ["yes", "no_wait"])]
     dry_run: bool,
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
-    /// If the fault would interrupt a backup, wait for its end. Otherwise the drill is refused.
+    /// If the fault would interrupt a backup, wait for the backup to finish. Otherwise the drill is refused.
     #[arg(long)]
     wait: bool,
-    /// Return as soon as the drill has begun. The drill does not depend on this command.
+    /// Return as soon as the drill has started. It continues in the background.
     #[arg(long)]
     no_wait: bool,
 }
@@ -73,12 +73,12 @@ pub(crate) fn begin_drill(kind: DrillKind, target: &str, options: &DrillOptions)
     }
     if kind == DrillKind::Host && status.host == target {
         print(
-            "This is the host of the drill, so this terminal goes down. `palisade drill report` on another host shows the result\n",
+            "The drill takes this host down, so this terminal will disconnect. To see the result, run `palisade drill report` on another host\n",
         );
     }
     if options.wait {
         for backup in &preflight_result.interrupted_backups {
-            print(&format!("the drill waits, because {backup}\n"));
+            print(&format!("waiting to start the drill, because {backup}\n"));
         }
     }
 
@@ -130,7 +130,9 @@ pub(crate) fn poll_note_until<T: DeserializeOwned>(
             Ok(content) if is_finished(&content) => return Ok(content),
             Ok(_) => last_read_at = Instant::now(),
             Err(reason) if last_read_at.elapsed() > READ_FAILURE_TIMEOUT => {
-                return Err(CommandError::failed(format!("{reason}. The work goes on without this command")));
+                return Err(CommandError::failed(format!(
+                    "{reason}. The operation continues in the background"
+                )));
             }
             Err(_) => {}
         }
@@ -143,7 +145,7 @@ pub(crate) fn format_report(drill: &Drill) -> String {
     let Drill { ordered_by, reason, led_by, .. } = drill;
     let began = format_utc_ms(drill.began_ms);
     format!(
-        "{}\nBegun at {began} by {ordered_by} ({reason}), and led by host {led_by}\n\n{}{events}",
+        "{}\nStarted at {began} by {ordered_by} ({reason}), led by host {led_by}\n\n{}{events}",
         drill.summary(),
         format_measurements(drill)
     )

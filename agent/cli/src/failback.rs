@@ -56,7 +56,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     check_name("host", options.host.as_ref(), cluster.hosts.iter().map(|host| &host.name))?;
     if !status.quorate {
         return Err(CommandError::failed(
-            "this host has no quorum, and cannot tell where the workloads run. See `palisade status`",
+            "this host has no quorum, so it cannot tell where the workloads are running. Run `palisade status`",
         ));
     }
     let status = ignore_earlier_failures(&cluster, status);
@@ -95,7 +95,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         return Ok(ExitCode::SUCCESS);
     }
     Err(CommandError::failed(format!(
-        "not at home: {}. `palisade workload home --dry-run` shows why",
+        "not on the preferred host: {}. Run `palisade failback --dry-run` to see why",
         join_with_and(&still_away)
     )))
 }

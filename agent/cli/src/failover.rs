@@ -15,23 +15,23 @@ use crate::orders::{self, WorkloadOrderOptions};
 
 /// Move a workload to another host (a switchover).
 ///
-/// The workload is stopped only if another host can take it now. Another host must start the workload within the sum of its stop
-/// timeout, its start timeout and 10 s, and the workload must answer there. Otherwise it returns, and the command fails. The command
-/// first waits for the end of a running backup, unless you add --no-wait. Earlier failures of the workload on the other host do not
-/// count, so a move tries that host again.
+/// The workload is stopped only if another host can take it now. That host must start the workload within its stop timeout plus its
+/// start timeout plus 10 s, and the health check must pass there. Otherwise the workload moves back, and the command fails. The command
+/// first waits for a running backup to finish, unless you add --no-wait. Earlier failures of the workload on the other host are
+/// ignored, so a move tries that host again.
 ///
-/// The workloads of a failed host fail over by themselves once it is fenced. If they do not, `palisade status` says what they wait for.
+/// The workloads of a failed host fail over automatically once it is fenced. If they do not, run `palisade status` to see why.
 #[derive(Debug, Args)]
 #[command(visible_alias = "switchover")]
 #[command(after_help = examples!("failover web", "workload move web --to b --reason 'new disk'"))]
 pub(crate) struct Options {
     #[command(flatten)]
     on: WorkloadOrderOptions,
-    /// The host to which the workload moves. By default, the cluster chooses a host.
+    /// The host to move the workload to. By default, the cluster chooses a host.
     #[arg(long, value_name = "HOST")]
     to: Option<String>,
-    /// If the live migration of a guest fails, shut the guest down and start it on the other host. By default, the command then fails,
-    /// and the guest goes on running where it is.
+    /// If the live migration of a VM fails, shut the VM down and start it on the other host. By default, the command then fails,
+    /// and the VM keeps running where it is.
     #[arg(long)]
     restart: bool,
     #[command(flatten)]

@@ -95,7 +95,7 @@ pub(crate) fn evaluate_response(
             device.kind.hints().no_permission
         )),
         Ok(DeviceResponse::Acknowledged | DeviceResponse::AlreadyInState | DeviceResponse::Reading(_)) => {
-            Err("internal error: the driver of the fence device gave an unexpected answer".to_owned())
+            Err("internal error: the driver of the fence device returned an unexpected result".to_owned())
         }
         Err(failure) => Err(format!("{failure}{}", failure_hint(device.kind.hints(), &failure))),
     }

@@ -14,9 +14,9 @@ const HEADER_PREFIX: &str = "# Written by `palisade init`. Checksum of the lines
 /// running after losing quorum.
 pub(crate) fn timing_table(independent_links: bool) -> String {
     format!(
-        "\n# A lost host that is not off has this time to return before it is fenced, so that a loose cable or a switch's restart stops nothing.\n\
+        "\n# An unreachable host that is not off gets this long to return before it is fenced, so a loose cable or a switch reboot stops nothing.\n\
          [timing]\nfence_delay = \"10s\"\n\
-         # Write true only if each host has two links, and the hosts stay connected when any one switch fails. A failover by the watchdog\n\
+         # Set to true only if each host has two links, and the hosts stay connected when any one switch fails. Failover by watchdog\n\
          # is then a minute faster, but an outage of all links kills the workloads after 3 s.\n\
          independent_links = {independent_links}\n"
     )

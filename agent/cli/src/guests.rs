@@ -42,7 +42,7 @@ pub(crate) fn find_guest(cluster: &Cluster, name: &str) -> Result<GuestSpec, Com
         && with_domain(&first.workload).is_none()
     {
         return Err(CommandError::usage(format!(
-            "`{name}` is the name of one guest, and the workload of another one. Write `{}` for the first, or `{}` for the second",
+            "`{name}` is both the name of one VM and the workload of another. Use `{}` for the first, or `{}` for the second",
             first.workload, second.domain
         )));
     }
@@ -50,7 +50,7 @@ pub(crate) fn find_guest(cluster: &Cluster, name: &str) -> Result<GuestSpec, Com
         .or(by_workload)
         .or_else(|| guests.iter().find(|guest| libvirt_name(&guest.domain) == name));
     found.cloned().ok_or_else(|| match guests.as_slice() {
-        [] => CommandError::usage(format!("there is no guest `{name}`. cluster.toml has no guests")),
+        [] => CommandError::usage(format!("there is no VM `{name}`. cluster.toml has no VMs")),
         guests => crate::orders::unknown_name_error(
             "guest",
             name,

@@ -30,7 +30,7 @@ pub(crate) fn start_command(part: &PartKind) -> String {
         PartKind::Systemd(Systemd { unit }) => format!("systemctl enable --now {}", shell_quote(unit)),
         PartKind::Libvirt(Libvirt { domain, xml: None, .. }) => {
             format!(
-                "virsh autostart {0} && virsh start {0} # only on the host that has run it last, which has its newest definition",
+                "virsh autostart {0} && virsh start {0} # only on the host that ran it last, which has its newest definition",
                 shell_quote(domain)
             )
         }

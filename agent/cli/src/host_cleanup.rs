@@ -68,7 +68,7 @@ pub(crate) fn cluster_machines() -> Result<Option<(String, Vec<String>)>, String
 /// workloads and its watchdog may still be running.
 pub(crate) fn check_agent_stopped() -> Result<(), String> {
     if !is_agent_absent(Path::new(AGENT_SOCKET)) {
-        return Err("the agent still runs. Stop it with `systemctl stop palisade`".to_owned());
+        return Err("the agent is still running. Stop it with `systemctl stop palisade`".to_owned());
     }
     palisade_agent::run::check_has_left()
 }

@@ -107,7 +107,7 @@ pub(crate) fn add_kernel_parameter() -> Result<(), String> {
         program::command("grubby", &["--update-kernel=ALL", &format!("--args={KERNEL_PARAMETER}")])
     } else {
         return Err(format!(
-            "this host does not boot with GRUB. Add {KERNEL_PARAMETER} to its kernel's command line, and reboot it"
+            "this host does not boot with GRUB. Add {KERNEL_PARAMETER} to the kernel command line, then reboot"
         ));
     };
     program::stdout(&mut update, TimeLimit::Unlimited)?;

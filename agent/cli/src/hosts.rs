@@ -211,7 +211,7 @@ impl HostConnections {
                     Ok(PackageState::Version(version))
                 }
                 Err(reason) => query_over_ssh(self).map_err(|ssh_error| {
-                    format!("the agents cannot pass the files on ({reason}), and {ssh_error}")
+                    format!("the agents cannot relay the files ({reason}), and {ssh_error}")
                 }),
             },
             ConnectionPurpose::HostSetup { .. } => {
@@ -293,7 +293,7 @@ impl HostConnections {
                 },
                 Some(login::EXIT_LACKS_SUDO) => {
                     sudo_error = Some(format!(
-                        "{destination} has no sudo. Install it there, or let ssh log in as root"
+                        "{destination} has no sudo. Install it there, or configure ssh to log in as root"
                     ));
                     continue;
                 }
@@ -314,7 +314,7 @@ impl HostConnections {
     fn prompt_for_sudo_password(&self, destination: &str, mut login: SshLogin) -> Result<SshLogin, String> {
         if !terminal::is_interactive() {
             return Err(format!(
-                "sudo on {destination} needs a password. Run the same command on a terminal, or let ssh log in as root"
+                "sudo on {destination} needs a password. Run the same command on a terminal, or configure ssh to log in as root"
             ));
         }
         for _ in 0..SUDO_PASSWORD_ATTEMPTS {
@@ -334,7 +334,7 @@ impl HostConnections {
             ));
         }
         Err(format!(
-            "sudo on {destination} has refused {SUDO_PASSWORD_ATTEMPTS} times. Check the password, and that the user is in the group `sudo` there"
+            "sudo on {destination} rejected the password {SUDO_PASSWORD_ATTEMPTS} times. Check the password, and that the user is in the group `sudo` there"
         ))
     }
 
@@ -474,7 +474,7 @@ pub(crate) fn from_cluster(cluster: &Cluster) -> Result<Vec<TargetHost>, Command
     let machine = identity::machine_uuid().map_err(|error| CommandError::failed(error.to_string()))?;
     let local_host = identity::find_local_host(cluster).ok_or_else(|| {
         CommandError::failed(format!(
-            "no [[host]] of the configuration has this machine's UUID, {machine}. Run this command on a host of the cluster"
+            "no [[host]] in the configuration has this machine's UUID, {machine}. Run this command on a host of the cluster"
         ))
     })?;
     let hosts = cluster.hosts.iter().map(|host| {

@@ -23,7 +23,7 @@ pub(crate) fn generate_key() -> io::Result<Zeroizing<String>> {
     let mut key = Zeroizing::new([0; KEY_BYTES]);
     SystemRandom::new()
         .fill(key.as_mut())
-        .map_err(|_| io::Error::other("the kernel provides no random bytes"))?;
+        .map_err(|_| io::Error::other("cannot get random bytes from the kernel"))?;
     Ok(secret::format_key(*key))
 }
 
@@ -32,7 +32,7 @@ pub(crate) fn rename_existing_file(path: &Path) -> Result<(), CommandError> {
     if let Some(new_path) =
         destroy::set_aside(path).map_err(|error| crate::command::io_error(path.display(), &error))?
     {
-        eprintln!("note: {} existed already, and is kept as {}", path.display(), new_path.display());
+        eprintln!("note: {} already existed, and was kept as {}", path.display(), new_path.display());
     }
     Ok(())
 }

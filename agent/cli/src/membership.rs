@@ -45,7 +45,7 @@ pub(crate) fn foreign_cluster_error(cluster: &Cluster, name: &str, facts: &HostF
         return None;
     }
     Some(format!(
-        "{name} already has a {CONFIG_PATH} of another cluster. If {name} has left that cluster, move the file away on {name}, then run the same command again"
+        "{name} already has a {CONFIG_PATH} from another cluster. If {name} has left that cluster, move the file away on {name}, then run the same command again"
     ))
 }
 
@@ -58,7 +58,7 @@ pub(crate) fn remote_site_bmc_error(cluster: &Cluster, name: &str, site: Option<
         .filter(|site| cluster.fencing.power_devices_site_local && !site.contains(local_host.id))?;
     let hint = match cluster.hosts_at(site).find(|host| host.name != name) {
         Some(host_at_site) => format!("Run the same command on {}", host_at_site.name),
-        None => format!("Write its settings into {CONFIG_PATH} by hand, then run the command without --bmc"),
+        None => format!("Add its settings to {CONFIG_PATH} by hand, then run the command without --bmc"),
     };
     Some(format!(
         "only hosts at site {} can reach the BMC of {name}, because of `power_from`. {hint}",
@@ -69,7 +69,7 @@ pub(crate) fn remote_site_bmc_error(cluster: &Cluster, name: &str, site: Option<
 /// Returns the error for a host whose facts are missing. This indicates a bug, because gathering facts fails
 /// unless every host has answered.
 pub(crate) fn missing_facts_error(name: &str) -> CommandError {
-    CommandError::failed(format!("internal error: {name} has not answered. Run the same command again"))
+    CommandError::failed(format!("internal error: {name} did not answer. Run the same command again"))
 }
 
 /// Returns the cluster's status, or `None` if no agent is running on any host. Fails if only other hosts run
@@ -98,7 +98,7 @@ pub(crate) fn join_cluster(
     hosts.ask(host, &remote_tasks::release_workloads())?;
     hosts.run(host, &systemctl_argv(&["enable", "--quiet", "--now", "palisade"]), b"").map_err(|reason| {
         failed(format!(
-            "the agent did not start: {reason}. `journalctl -u palisade` on {name} shows the reason"
+            "the agent did not start: {reason}. Run `journalctl -u palisade` on {name} for details"
         ))
     })?;
     let has_joined = |status: &Status| {
@@ -107,7 +107,7 @@ pub(crate) fn join_cluster(
     };
     await_status(QUORUM_TIMEOUT, has_joined).map_err(|states| {
         failed(format!(
-            "the agent runs, but has not joined the cluster: {states}. `palisade status` on {name} shows what it waits for"
+            "the agent is running, but has not joined the cluster: {states}. Run `palisade status` on {name} to see what it is waiting for"
         ))
     })?;
     print(&format!("{name} is a member of the cluster\n"));
@@ -121,7 +121,7 @@ pub(crate) fn join_cluster(
         return Ok(());
     }
     Err(CommandError::failed(format!(
-        "{}\npalisade: {name} is a member, but these hosts cannot fence it. Correct the causes, then run `palisade check fences` on every host",
+        "{}\npalisade: {name} is a member, but these hosts cannot fence it. Fix the causes, then run `palisade check fences` on every host",
         errors.join("\npalisade: ")
     )))
 }

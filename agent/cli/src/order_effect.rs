@@ -30,7 +30,7 @@ const SLOW_THRESHOLD: Duration = Duration::from_secs(10);
 // No doc comment, because clap would use it as the description of each command that flattens this struct.
 #[derive(Debug, Default, Args)]
 pub(crate) struct WaitOptions {
-    /// Return as soon as the command is accepted. By default, it waits for the result.
+    /// Return as soon as the command is accepted. By default, wait for the result.
     #[arg(long)]
     no_wait: bool,
     /// Whether to return without waiting for the workload's health check, because the caller checks that
@@ -124,13 +124,13 @@ impl WaitOptions {
                 has_announced_wait = true;
                 line.clear();
                 let state = evacuation.describe().unwrap_or_else(|| last_state.clone());
-                eprintln!("{state}. The command waits. Ctrl-C ends the command, and not the action");
+                eprintln!("Waiting: {state}. Press Ctrl-C to stop waiting; this does not cancel the action");
             }
             wait::pause(if is_migrating { MIGRATION_POLL_INTERVAL } else { POLL_INTERVAL });
         }
         let minutes = EFFECT_TIMEOUT.as_secs() / 60;
         Err(CommandError::failed(format!(
-            "the command was accepted, but after {minutes} min it has not taken effect: {last_state}. The command remains valid. To see the cause, run `palisade status`"
+            "the command was accepted, but has not taken effect after {minutes} min: {last_state}. It has not been cancelled. To see the cause, run `palisade status`"
         )))
     }
 }
@@ -214,7 +214,7 @@ pub(crate) fn warn_of_kills(effect: &OrderEffect<'_>, sent_at: Instant) {
 /// Returns a progress bar for each live migration that the order has started.
 fn migration_bars(effect: &OrderEffect<'_>, status: &Status) -> Vec<String> {
     let bar = |(name, migration): (&str, &MigrationStatus)| {
-        let step = format!("{name} migrates to {}", migration.target_host);
+        let step = format!("{name} is migrating to {}", migration.target_host);
         let total_bytes = migration.total_bytes;
         let done_bytes = total_bytes.saturating_sub(migration.remaining_bytes);
         crate::backups::format_progress_bar(&jobs::JobProgress {

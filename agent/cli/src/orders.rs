@@ -131,7 +131,7 @@ pub(crate) fn protection_losses(socket: &Path, kind: OrderKind, body: &OrderBody
 /// with its own error, or the agent is too old to support the query.
 fn failed_loss_query_warnings(error: &AgentError) -> Vec<String> {
     if error.may_have_taken_effect() {
-        vec![format!("what this command takes away is unknown: {error}")]
+        vec![format!("cannot determine which protection this command removes: {error}")]
     } else {
         Vec::new()
     }
@@ -147,7 +147,7 @@ pub(crate) fn send(socket: &Path, kind: OrderKind, body: &OrderBody) -> Result<(
 }
 
 pub(crate) fn print_progress_hint(name: &str) {
-    print(&format!("To follow what happens, run `palisade why {name}`\n"));
+    print(&format!("To follow the progress, run `palisade why {name}`\n"));
 }
 
 /// Like [`send`], but without the hint on following the order's progress.
@@ -210,7 +210,7 @@ fn confirm_and_send_fence_order<'a>(
         let no_quorum = is_fence && !status.quorate && status.host != *host;
         failure.with_hint_if(
             no_quorum,
-            "If no host has a quorum, add --direct. The command first explains the risk",
+            "If no host has quorum, add --direct. The command first explains the risk",
         )
     })?;
     Ok((AcceptedFenceOrder::new(host, AcceptedFenceOrder::incarnation_of(&status, host)), sent_at))
@@ -263,7 +263,7 @@ pub(crate) fn require_known_site(status: &Status, site: &str) -> Result<(), Comm
 
 pub(crate) fn no_sites_error() -> CommandError {
     CommandError::usage(
-        "this cluster has no sites. /usr/share/doc/palisade/manual/how-to/two-sites.md shows how to spread a cluster over two sites",
+        "this cluster has no sites. To spread a cluster over two sites, see /usr/share/doc/palisade/manual/how-to/two-sites.md",
     )
 }
 
@@ -316,7 +316,7 @@ fn describe_affected_workloads(status: &Status, host: &str) -> String {
         possibly_running_on(status, host).iter().map(|workload| workload.name.as_str()).collect();
     if last_known.is_empty() && !possible.is_empty() {
         return format!(
-            "The host's state is `{state}`, and it does not answer. Workloads that are possibly running on it: {}.\n",
+            "The host's state is `{state}`, and it is unreachable. Workloads that may still be running on it: {}.\n",
             possible.join(", ")
         );
     }
@@ -338,7 +338,7 @@ pub(crate) fn confirm_by_name(noun: &str, name: &str) -> Result<(), CommandError
     if line.trim() == name {
         Ok(())
     } else {
-        Err(CommandError::failed("nothing was done, because you typed another name"))
+        Err(CommandError::failed("nothing was done, because the name did not match"))
     }
 }
 
@@ -411,7 +411,10 @@ mod tests {
                 reason: "b cannot be asked".to_owned(),
             })
         };
-        assert_eq!(losses(502), ["what this command takes away is unknown: b cannot be asked"]);
+        assert_eq!(
+            losses(502),
+            ["cannot determine which protection this command removes: b cannot be asked"]
+        );
         assert_eq!(losses(404), [""; 0]);
     }
 
@@ -459,7 +462,7 @@ mod tests {
         // No reachable host reports the workload, so it may be running on the silent host `b`.
         assert_eq!(
             describe_affected_workloads(&status(&[], &[]), "b"),
-            "The host's state is `suspect`, and it does not answer. Workloads that are possibly running on it: db.\n"
+            "The host's state is `suspect`, and it is unreachable. Workloads that may still be running on it: db.\n"
         );
     }
 }

@@ -66,7 +66,7 @@ pub(crate) fn reject_shared_workloads(
     }
     if may_overlap && !active_resources()?.is_empty() {
         return Err(CommandError::failed(format!(
-            "Pacemaker still runs its resources, so a workload could run twice. Move the workloads from cluster.toml to {IMPORTED_WORKLOADS_PATH}, and let `palisade start` take them over"
+            "Pacemaker is still running its resources, so a workload could run twice. Move the workloads from cluster.toml to {IMPORTED_WORKLOADS_PATH}, and let `palisade start` take them over"
         )));
     }
     Ok(())

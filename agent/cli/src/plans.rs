@@ -27,7 +27,7 @@ const STEP_EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 // No doc comment, because clap would use it as the description of each command that flattens this struct.
 #[derive(Debug, Args)]
 pub(crate) struct FollowOptions {
-    /// Return as soon as the command is accepted. The plan does not depend on this command.
+    /// Return as soon as the command is accepted. The plan continues in the background.
     #[arg(long)]
     no_wait: bool,
 }
@@ -35,7 +35,7 @@ pub(crate) struct FollowOptions {
 // No doc comment, for the same reason as above.
 #[derive(Debug, Default, Args)]
 pub(crate) struct RestorePointOption {
-    /// For a plan `restore-BACKUP`: restore the data of this time, such as "2026-12-24 15:30" or "10 min ago", or `newest`. A time without
+    /// For a plan `restore-BACKUP`: restore to this point in time, such as "2026-12-24 15:30" or "10 min ago", or `newest`. A time without
     /// an offset is in this machine's time zone.
     #[arg(long, value_name = "TIME")]
     at: Option<String>,
@@ -96,9 +96,12 @@ pub(crate) fn stop(name: &str, question: Option<QuestionId>, reason: &str) -> Co
 
 /// Prompts for the point in time to restore. Returns `None` if the operator does not choose one.
 fn prompt_for_restore_point(question: &str) -> Result<Option<RestorePoint>, CommandError> {
-    print(&format!("{question} The newest data also has the last mistake, such as a DELETE.\n"));
+    print(&format!(
+        "{question} The newest data also includes any recent mistake, such as an accidental DELETE.\n"
+    ));
     for _ in 0..PROMPT_ATTEMPTS {
-        let input = terminal::prompt("Type a time, `snapshot ID` or `newest`, or nothing to answer later: ")?;
+        let input =
+            terminal::prompt("Type a time, `snapshot ID` or `newest`, or press Enter to answer later: ")?;
         if input.is_empty() {
             break;
         }

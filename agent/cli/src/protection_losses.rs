@@ -69,7 +69,7 @@ pub(crate) fn for_config_text(text: &str, staged_path: impl Fn(&Path) -> Option<
     });
     for reading in readings {
         here.extend(reading.must_not_start_reason.iter().map(|reason| {
-            format!("this host will not be armed for one workload, and will not start it: {reason}")
+            format!("this host will not be ready for one of its workloads, and will not start it: {reason}")
         }));
         // An obstacle that the agent already reports is not caused by the new configuration.
         let known_obstacle = status

@@ -35,41 +35,41 @@ use crate::terminal;
 /// Restore data from a backup. The command shows what it will do, and asks before it changes anything.
 ///
 /// Existing data is never overwritten. With --replace, the workload is stopped, its data is renamed and stays on the same disk until you delete
-/// it, and the workload is started with the restored data. If it does not start or answer, the previous data comes back. The
-/// previous content of a guest's block device is kept in a file.
+/// it, and the workload is started with the restored data. If it fails to start or fails its health check, the previous data is put back. The
+/// previous content of a VM's block device is kept in a file.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("restore shop --as /srv/restored", "restore shop --at '2h ago' --replace", "restore erp --live"))]
 pub(crate) struct Options {
-    /// The backup's name in the configuration, or the name of a guest that was removed.
+    /// The backup's name in the configuration, or the name of a VM that was removed.
     name: String,
     #[command(flatten)]
     choice: BackupSelection,
-    /// Restore only this file or directory of the backup, or this disk of a guest: its target, such as vda, or its path.
+    /// Restore only this file or directory of the backup, or this disk of a VM: its target, such as vda, or its path.
     #[arg(long, value_name = "PATH")]
     only: Option<PathBuf>,
-    /// Restore into this directory, and leave the present files alone. A virtual machine that restic has saved becomes a second guest.
+    /// Restore into this directory, and leave the current files untouched. A VM saved by restic is restored as a second VM.
     #[arg(long = "as", value_name = "DIR", conflicts_with = "replace")]
     other: Option<PathBuf>,
-    /// Put the restored files in the place of the present ones, which are renamed.
+    /// Replace the current files with the restored ones. The current files are renamed and kept.
     #[arg(
         long,
         default_value_if("to", ArgPredicate::IsPresent, "true"),
         default_value_if("live", "true", "true")
     )]
     replace: bool,
-    /// Like --replace, but start the guest at once from its backup, and copy its disks in the background.
+    /// Like --replace, but start the VM immediately from its backup, and copy its disks in the background.
     #[arg(long, conflicts_with_all = ["other", "only", "no_start"])]
     live: bool,
-    /// Like --replace, but put the guest's disks and state into this directory, such as after its storage was lost.
+    /// Like --replace, but put the VM's disks and state in this directory, for example after its storage was lost.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["other", "only"], value_parser = parse_guest_folder)]
     to: Option<PathBuf>,
-    /// With --replace of a guest on block devices: the directory for the restored images, and for the previous content of the devices.
+    /// With --replace of a VM on block devices: the directory for the restored images, and for the previous content of the devices.
     #[arg(long, value_name = "DIR", default_value = "/var/lib/libvirt/images")]
     images: PathBuf,
-    /// Restore what a damaged repository still has, and say what is missing: with restic all sound data, with pgbackrest all before a gap.
+    /// Restore what a damaged repository still has, and report what is missing: all intact data with restic, everything before a gap with pgbackrest.
     #[arg(long)]
     salvage: bool,
-    /// With virtnbdbackup: use the paths and the definition in the backup, although no present key of this cluster has sealed them.
+    /// With virtnbdbackup: use the paths and the definition in the backup, even if they are not sealed with a current key of this cluster.
     #[arg(long, conflicts_with = "other")]
     trust_backup: bool,
     /// Leave the workload stopped afterwards.
@@ -119,7 +119,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     let backup = context.find_stored(&options.name)?;
     if options.other.is_none() && context.removed_guest(&options.name).is_some() {
         return Err(CommandError::usage(format!(
-            "cluster.toml no longer has a backup `{}`, so there is nothing to replace. To restore it as a new guest, use --as DIR",
+            "cluster.toml no longer has a backup `{}`, so there is nothing to replace. To restore it as a new VM, use --as DIR",
             options.name
         )));
     }
@@ -141,7 +141,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         ));
     }
     let run = JobRun::begin(RESTORE_JOB)?;
-    let run = run.ok_or_else(|| CommandError::failed("another restore is under way on this host"))?;
+    let run = run.ok_or_else(|| CommandError::failed("another restore is in progress on this host"))?;
     for leftover in run.clean_up_interrupted()? {
         eprintln!("warning: {leftover}");
     }
@@ -193,29 +193,29 @@ fn restore(
             && restore.paths.iter().any(|path| Path::new(JOURNAL_PATH).starts_with(&path.target))
         {
             return Err(CommandError::failed(format!(
-                "the agent is writing to {JOURNAL_PATH}. Restore other files with --only, or all of them with --as DIR, or stop the agent first"
+                "the agent is writing to {JOURNAL_PATH}. Restore other files with --only, restore everything elsewhere with --as DIR, or stop the agent first"
             )));
         }
         confirm_restore(options, &restore, workload)?;
         let _announcement = crate::running_restores::RestoreAnnouncement::begin(&options.name);
         let record =
             |outcome: String| write_audit_record(options, backup, &restore, target_folder.as_ref(), &outcome);
-        record(format!("has begun, {}", operator_reason(options.reason.as_deref())));
+        record(format!("started, {}", operator_reason(options.reason.as_deref())));
         match with_progress(|| restore.fetch(run)) {
             Ok(fetched) => {
                 let result = put_in_place(options, &restore, &fetched, workload, run);
                 record(match &result {
-                    Ok(_) if options.live => "has started the guest from the backup".to_owned(),
+                    Ok(_) if options.live => "started the VM from the backup".to_owned(),
                     Ok(_) => {
-                        format!("has brought back the data of {}", time::format_utc(fetched.restored_to_time))
+                        format!("restored the data from {}", time::format_utc(fetched.restored_to_time))
                     }
-                    Err(failure) => format!("has failed: {}", failure.message),
+                    Err(failure) => format!("failed: {}", failure.message),
                 });
                 return result;
             }
             Err(error) => last_error = error.to_string(),
         }
-        record(format!("has failed: {last_error}"));
+        record(format!("failed: {last_error}"));
     }
     Err(CommandError::failed(format!("nothing was restored: {last_error}{first_error_suffix}")))
 }
@@ -258,7 +258,7 @@ fn put_in_place(
     restore.end_replaced_live_restores()?;
     let data_time = time::format_utc(fetched.restored_to_time);
     if restore.is_live() {
-        print(&format!("the guest runs from the backup of {data_time}\n"));
+        print(&format!("the VM is running from the backup of {data_time}\n"));
         return Ok(ExitCode::SUCCESS);
     }
     print(&format!("restored the data of {data_time}\n"));
@@ -301,9 +301,9 @@ fn check_preconditions(
         let target = occupied.target.display();
         let time = time::format_utc(restore.snapshot.time);
         return Err(CommandError::failed(match options.other {
-            Some(_) => format!("{target} exists, and was not changed. Choose an empty directory"),
+            Some(_) => format!("{target} already exists, and was not changed. Choose an empty directory"),
             None => format!(
-                "{target} exists, and was not changed. To put the backup of {time} in its place, add --replace. To restore to another place, add --as DIR"
+                "{target} already exists, and was not changed. To replace it with the backup of {time}, add --replace. To restore elsewhere, add --as DIR"
             ),
         }));
     }
@@ -320,10 +320,10 @@ fn check_preconditions(
     if let Some(obstacle) = &restore.start_obstacle {
         if will_start {
             return Err(CommandError::failed(format!(
-                "nothing was restored, because the guest of this backup could not start here: {obstacle}. To restore it all the same, add --no-start. To keep the present definition, restore each disk with --only"
+                "nothing was restored, because the VM in this backup could not start here: {obstacle}. To restore it anyway, add --no-start. To keep the current definition, restore each disk with --only"
             )));
         }
-        eprintln!("warning: the guest of this backup cannot start here: {obstacle}");
+        eprintln!("warning: the VM in this backup cannot start here: {obstacle}");
     }
     Ok(())
 }
@@ -334,18 +334,22 @@ fn print_plan(options: &Options, restore: &PlannedRestore<'_>, workload: Option<
     print(&devices::describe(restore, &options.images));
     for path in restore.paths.iter().filter(|path| !path.is_for_device) {
         let kept = path.set_aside_path.as_deref().map(Path::display);
-        let kept = kept.map(|kept| format!("\n    The present files are kept as {kept}"));
+        let kept = kept.map(|kept| format!("\n    The current files will be kept as {kept}"));
         print(&format!("  {}{}\n", path.target.display(), kept.unwrap_or_default()));
         if overlay::raw_file_of(&path.target).is_some() {
             let raw_file = path.live_path.display();
             print(&format!(
-                "    The guest moves from there to {raw_file}, whose present content is kept beside it\n"
+                "    The VM moves from there to {raw_file}, whose current content will be kept next to it\n"
             ));
         }
     }
 
     print(plan.describe_restore_test());
-    print(if plan.is_restore_tested { "\n" } else { " For the newest one that has, add --proven\n" });
+    print(if plan.is_restore_tested {
+        "\n"
+    } else {
+        " To use the newest backup that has passed one, add --proven\n"
+    });
     for remark in &restore.remarks {
         print(&format!("{remark}\n"));
     }

@@ -100,7 +100,7 @@ impl ServiceStates {
             let start = hand_back::start_command(&part.kind);
             run(Command::new("sh").args(["-c", &start]))?;
             if !is_running(&part.kind)? {
-                return Err(format!("nothing runs after `{start}`"));
+                return Err(format!("nothing is running after `{start}`"));
             }
         }
         Ok(())
@@ -112,7 +112,9 @@ impl ServiceStates {
         let check = || {
             for unit in &self.active_units {
                 if unit_property(unit, "ActiveState")?.as_deref() != Some("active") {
-                    return Err(format!("{unit} does not keep running. `systemctl status {unit}` shows why"));
+                    return Err(format!(
+                        "{unit} did not stay running. Run `systemctl status {unit}` to see why"
+                    ));
                 }
             }
             Ok(())

@@ -75,7 +75,7 @@ fn release_unit(unit: &str) -> Result<(), String> {
     // The agent reports anything that would still start the unit.
     run_quietly(SYSTEMCTL, &[&["disable"][..], &units].concat());
     if !is_missing_unit(unit)? && !run_quietly(SYSTEMCTL, &[&["stop"][..], &units].concat()) {
-        return Err(format!("{unit} cannot be stopped. `systemctl status {unit}` shows why"));
+        return Err(format!("{unit} could not be stopped. Run `systemctl status {unit}` to see why"));
     }
     Ok(())
 }

@@ -26,7 +26,7 @@ pub(crate) fn enforce_fencing(
         )));
     }
     if without_device.is_empty() {
-        print("fencing is enforced. From now on, a lost host is powered off\n");
+        print("fencing is enforced. From now on, an unreachable host is powered off\n");
     } else {
         print(&format!(
             "fencing is enforced. Only the watchdog can reset {}\n",

@@ -107,7 +107,7 @@ fn keep_copy(path: &Path, content: &[u8]) -> Result<Option<String>, CommandError
     file::replace(&kept, content, FileAccess::Private, Durability::PowerFailure)
         .map_err(|error| io_error(kept.display(), &error))?;
     Ok(Some(format!(
-        "{} exists already with another content, which is kept as {}",
+        "{} already existed with different content, which was kept as {}",
         path.display(),
         kept.display()
     )))
@@ -182,7 +182,7 @@ fn already_running_part_errors(new: &Cluster) -> Vec<String> {
         let error_if_running = |part: HandOverInstructions| match this_host::is_part_running(&part) {
             Ok(false) => None,
             Ok(true) => Some(format!(
-                "{} is added to workload {name}, but already runs on this host. First run `{}`",
+                "{} is being added to workload {name}, but is already running on this host. First run `{}`",
                 part.description, part.stop_command
             )),
             Err(error) => Some(error),

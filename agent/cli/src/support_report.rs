@@ -74,7 +74,7 @@ pub(crate) fn collect() -> Vec<ReportFile> {
             Some(config) => {
                 files.extend(path.file_name().map(|name| (name.into(), config.display_text().into_bytes())))
             }
-            None => notes += &format!("{} is left out: it is not valid TOML\n", path.display()),
+            None => notes += &format!("{} was omitted: it is not valid TOML\n", path.display()),
         }
     }
 
@@ -89,7 +89,7 @@ pub(crate) fn collect() -> Vec<ReportFile> {
             match (content, path.strip_prefix(STATE_DIR)) {
                 (Ok(content), Ok(name)) => files.push((name.to_owned(), content)),
                 (Ok(_), Err(_)) => {}
-                (Err(reason), _) => notes += &format!("{} is left out: {reason}\n", path.display()),
+                (Err(reason), _) => notes += &format!("{} was omitted: {reason}\n", path.display()),
             }
             remaining_bytes = remaining_bytes.saturating_sub(size);
         }

@@ -114,7 +114,9 @@ fn read_line() -> Result<Zeroizing<Vec<u8>>, CommandError> {
     loop {
         match nix::unistd::read(io::stdin(), &mut *byte) {
             Ok(0) if line.is_empty() => {
-                return Err(CommandError::failed("standard input ended before all questions were answered"));
+                return Err(CommandError::failed(
+                    "standard input was closed before all questions were answered",
+                ));
             }
             Ok(0) => return Ok(line),
             Ok(_) if *byte == *b"\n" => return Ok(line),

@@ -36,7 +36,8 @@ pub(crate) fn host_name() -> Result<String, CommandError> {
 /// Returns the addresses that other machines could reach, each with its network address. Virtual IPs are
 /// excluded, because they move between hosts.
 pub(crate) fn addresses_with_networks() -> Result<Vec<(Ipv4Addr, Ipv4Addr)>, CommandError> {
-    let interfaces = getifaddrs().map_err(|error| CommandError::failed(format!("no interfaces: {error}")))?;
+    let interfaces = getifaddrs()
+        .map_err(|error| CommandError::failed(format!("cannot list the network interfaces: {error}")))?;
     let external = interfaces.filter(|interface| {
         interface.flags.contains(InterfaceFlags::IFF_UP)
             && !interface.flags.contains(InterfaceFlags::IFF_LOOPBACK)
@@ -106,7 +107,8 @@ pub(crate) fn is_part_running(part: &HandOverInstructions) -> Result<bool, Strin
     let HandOverInstructions { description, status_command, running_output, running_file, .. } = part;
     let argv: Vec<&str> = status_command.iter().map(String::as_str).collect();
     let Some((program, arguments)) = argv.split_first() else { return Ok(false) };
-    let unknown_state_error = |reason| format!("this host cannot tell whether {description} runs: {reason}");
+    let unknown_state_error =
+        |reason| format!("this host cannot tell whether {description} is running: {reason}");
     let Some(output) = run_query(program, arguments).map_err(unknown_state_error)? else { return Ok(false) };
 
     let has_failed = match *program {

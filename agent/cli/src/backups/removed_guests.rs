@@ -55,7 +55,7 @@ impl BackupContext {
         }
         let Some(first) = names.first() else { return String::new() };
         format!(
-            "No longer saved, but with earlier backups: {}. To list them, run `palisade backup list {first}`\n",
+            "No longer backed up, but earlier backups exist: {}. To list them, run `palisade backup list {first}`\n",
             join_with_and(&names)
         )
     }

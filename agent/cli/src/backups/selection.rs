@@ -13,19 +13,19 @@ pub(crate) struct BackupSelection {
     /// Restore the last backup from this time or before. With pgbackrest, restore the data of exactly this time. By default, the newest data.
     ///
     /// Examples: "2026-12-24 15:30", "2026-12-24 15:30:01.25+01", "2026-12-24 14:30:01 UTC", "yesterday 18:00", "2h ago". A time without an
-    /// offset is in this host's time zone. A day without a time means its end.
+    /// offset is in this host's time zone. A date alone means the end of that day.
     #[arg(long, value_name = "TIME", value_parser = parse_time_or_snapshot)]
     at: Option<TimeOrSnapshot>,
-    /// Restore the backup with this id, as `palisade backup list NAME` shows it.
+    /// Restore the backup with this id, as shown by `palisade backup list NAME`.
     #[arg(long, value_name = "ID")]
     snapshot: Option<String>,
     /// Restore only a backup that has passed a restore test.
     #[arg(long)]
     proven: bool,
-    /// Restore only from this repository: `first`, `second`, or its place as the configuration has it.
+    /// Restore only from this repository: `first`, `second`, or its location as written in the configuration.
     #[arg(long, value_name = "PLACE")]
     repository: Option<String>,
-    /// Restore a backup that the cluster with this name has made.
+    /// Restore a backup made by the cluster with this name.
     #[arg(long, value_name = "NAME", conflicts_with = "snapshot")]
     cluster: Option<String>,
 }
@@ -55,7 +55,9 @@ impl BackupSelection {
         let (at, snapshot) = match &self.at {
             Some(TimeOrSnapshot::Time(time)) => (Some(*time), self.snapshot.as_deref()),
             Some(TimeOrSnapshot::Snapshot(_)) if self.snapshot.is_some() => {
-                return Err(CommandError::usage("--at and --snapshot both name a backup. Leave one out"));
+                return Err(CommandError::usage(
+                    "--at and --snapshot both select a backup. Use only one of them",
+                ));
             }
             Some(TimeOrSnapshot::Snapshot(id)) => (None, Some(id.as_str())),
             None => (None, self.snapshot.as_deref()),

@@ -108,7 +108,7 @@ pub(crate) fn check_host_names(options: &[BmcOption], names: &[String]) -> Vec<S
         }
         for earlier in options.iter().take(index) {
             if earlier.host == option.host {
-                errors.push(format!("--bmc names {} twice. Write one --bmc for each host", option.host));
+                errors.push(format!("--bmc names {} twice. Use one --bmc for each host", option.host));
             } else if earlier.endpoint.is_same_bmc(option.endpoint) {
                 errors.push(format!(
                     "--bmc gives {} and {} the same BMC. Correct the address of one of them",
@@ -164,7 +164,7 @@ mod tests {
         for (options, expected) in [
             (["b=u", "a=u"], ""),
             (["a=u", "c=u"], "--bmc names the host c, but the hosts are a, b. Correct the name in --bmc"),
-            (["a=u", "a=u@10.0.0.1"], "--bmc names a twice. Write one --bmc for each host"),
+            (["a=u", "a=u@10.0.0.1"], "--bmc names a twice. Use one --bmc for each host"),
             (["a=u@10.0.0.1", "b=u@10.0.0.1"], shared),
             (["a=u@10.0.0.1:1623", "b=u@10.0.0.1"], ""),
             (["a=u@10.0.0.1", "b=u@https://10.0.0.1"], shared),

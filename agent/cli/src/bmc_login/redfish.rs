@@ -109,7 +109,7 @@ fn confirm_fingerprint(name: &str, address: SocketAddr, fingerprint: &str) -> Re
         print(&format!("note: {}\n", instructions(" ")));
         return Ok(());
     }
-    let answer = terminal::ask_for_yes(&format!("{}\nType yes if both are the same: ", instructions("\n")));
+    let answer = terminal::ask_for_yes(&format!("{}\nType yes if they match: ", instructions("\n")));
     if answer.map_err(|failure| failure.message)? {
         return Ok(());
     }

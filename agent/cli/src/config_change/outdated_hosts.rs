@@ -37,8 +37,8 @@ pub(crate) fn with_next_revision<'a>(
         .filter_map(|(host, facts)| Some((revision(facts, cluster)?, &host.name)));
     if let Some((newest, name)) = revisions.max().filter(|(newest, _)| *newest > local_revision) {
         return Err(CommandError::failed(format!(
-            "this host has missed a change of the configuration: {name} has revision {newest}, and this host has {local_revision}. Run `palisade push` on \
-             {name}. To undo that change instead, write `revision = {newest}` into [cluster] here, then run the same command again"
+            "this host has missed a configuration change: {name} has revision {newest}, and this host has {local_revision}. Run `palisade push` on \
+             {name}. To undo that change instead, set `revision = {newest}` in [cluster] on this host, then run the same command again"
         )));
     }
     // `text` may be an older copy, for example from version control. Its revision is raised to the local one,
@@ -67,8 +67,7 @@ fn revision(facts: &HostFacts, cluster: &Cluster) -> Option<u32> {
 pub(crate) fn report_absent_hosts(hosts: &HostConnections) {
     for (name, _) in hosts.absent_hosts() {
         print(&format!(
-            "note: {name} is out of the cluster and does not answer, so it keeps its files. It can join only with the new ones. The coordinator \
-             sends them when {name} is back, if root can log in there without a password. Otherwise run `palisade push` then\n"
+            "note: {name} is out of the cluster and unreachable, so it keeps its old files, and cannot rejoin until it has the new ones. The coordinator sends them when {name} is back, if root can log in there without a password. Otherwise, run `palisade push` at that time\n"
         ));
     }
 }
@@ -80,7 +79,7 @@ pub(crate) fn update_outdated_hosts() -> Result<String, CommandError> {
     let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
     if !status.quorate || active_config().is_none_or(|active| active.text() != config.text()) {
         return Err(CommandError::failed(format!(
-            "nothing was sent, because this host has no quorum, or does not use its {CONFIG_PATH}. Run `palisade push`"
+            "nothing was sent, because this host has no quorum, or is not using its {CONFIG_PATH}. Run `palisade push`"
         )));
     }
     let cluster = config.cluster();
@@ -110,14 +109,14 @@ fn update_if_outdated(host: TargetHost, cluster: &Cluster, text: &str) -> Result
     };
     let host_facts = gather(&hosts, [])?;
     if !host_facts.iter().all(is_outdated) {
-        return Ok("has missed no change");
+        return Ok("has not missed any change");
     }
     let files = files_to_send(&hosts, &host_facts, cluster, &[])?;
-    let reason = Some("this host has missed a change while it was off");
+    let reason = Some("this host missed a change while it was off");
     root_keys::drop_stale_keys(&hosts)?;
     // Someone may have edited `cluster.toml` on that host. Listing the host as edited makes it keep a copy of
     // its old file.
     let edited_hosts: Vec<_> = hosts.all().iter().collect();
     distribute(&hosts, &bundle_files(&files, text.as_bytes()), reason, &edited_hosts, &|_| Ok(()))?;
-    Ok("has got the configuration")
+    Ok("has received the configuration")
 }

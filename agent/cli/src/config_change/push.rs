@@ -133,7 +133,7 @@ pub(super) fn files_to_send(
     if hosts.sends_via_agents() {
         if let Some(reason) = missing_key_message(host_facts, cluster) {
             return Err(CommandError::failed(format!(
-                "{reason}, which cannot go through the agents. Run `palisade push`, with ssh to all hosts"
+                "{reason}, and keys cannot be sent through the agents. Run `palisade push` from a host that has ssh access to all hosts"
             )));
         }
         let keys = file_bundle::key_file_digests(cluster);
@@ -158,24 +158,26 @@ pub(crate) fn bundle_files<'a>(files: &'a [GeneratedFile], text: &'a [u8]) -> Ve
         .collect()
 }
 
-/// A host whose agent has reloaded, and the reasons why it is not armed. A host is *armed* if nothing but the
+/// A host whose agent has reloaded, and the reasons why it is not ready. A host is *ready* if nothing but the
 /// agent would start its workloads.
 type ReloadedHost<'a> = (&'a str, Vec<String>);
 
-/// Describes on which hosts the new configuration is in use, and which hosts are not armed.
+/// Describes on which hosts the new configuration is in use, and which hosts are not ready.
 fn push_summary(reloaded: &[ReloadedHost<'_>], absent: &[String]) -> String {
     let exceptions =
         if absent.is_empty() { String::new() } else { format!(" but {}", join_with_and(absent)) };
-    let (armed, unarmed): (Vec<_>, Vec<_>) = reloaded.iter().partition(|(_, not_armed)| not_armed.is_empty());
-    let names = armed.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
-    let mut text = match (reloaded, armed.as_slice()) {
+    let (ready, not_ready): (Vec<_>, Vec<_>) = reloaded.iter().partition(|(_, reasons)| reasons.is_empty());
+    let names = ready.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
+    let mut text = match (reloaded, ready.as_slice()) {
         ([], _) => format!("the configuration was copied to every host{exceptions}. No agent is running\n"),
-        (_, []) => format!("the configuration was copied to every host{exceptions}, but no host is armed\n"),
+        (_, []) => format!("the configuration was copied to every host{exceptions}, but no host is ready\n"),
         _ => format!("the configuration was copied to every host{exceptions}, and is in use on {names}\n"),
     };
-    for (name, not_armed) in unarmed {
-        let reason = not_armed.join("; ");
-        text.push_str(&format!("{name}: NOT ARMED, so this host holds a workload back: {reason}\n"));
+    for (name, reasons) in not_ready {
+        let reason = reasons.join("; ");
+        text.push_str(&format!(
+            "{name}: NOT READY, so this host will not start one of its workloads: {reason}\n"
+        ));
     }
     text
 }
@@ -237,7 +239,7 @@ pub(crate) fn distribute<'a>(
         }
         for (host, result) in hosts.ask_each(group, &remote_tasks::reload(Some(&audit_reason))) {
             match result {
-                Ok(Some(not_armed)) => reloaded.push((host, not_armed)),
+                Ok(Some(not_ready)) => reloaded.push((host, not_ready)),
                 // No agent is running on this host.
                 Ok(None) => {}
                 Err(error) => errors.push(format!("{}: {error}", host.name)),
@@ -256,7 +258,7 @@ pub(crate) fn distribute<'a>(
         }
         // Delete the saved previous versions. Otherwise a later push that fails would roll back to them.
         hosts.ask_all(&act_on_staged(StagedFileAction::RemovePrevious, files))?;
-        return Ok(reloaded.into_iter().map(|(host, not_armed)| (host.name.as_str(), not_armed)).collect());
+        return Ok(reloaded.into_iter().map(|(host, not_ready)| (host.name.as_str(), not_ready)).collect());
     }
 
     let rollbacks = hosts.ask_each(hosts.all(), &act_on_staged(StagedFileAction::RollBack, files));
@@ -289,7 +291,7 @@ fn rollback_summary<'a>(failed_hosts: impl Iterator<Item = &'a str>) -> String {
     let mut failed_hosts: Vec<&str> = failed_hosts.collect();
     failed_hosts.sort_unstable();
     failed_hosts.dedup();
-    let hint = "Correct the cause, then run the same command again";
+    let hint = "Fix the cause, then run the same command again";
     if failed_hosts.is_empty() {
         return format!("every host uses the previous configuration again. {hint}");
     }
@@ -326,17 +328,17 @@ mod tests {
     }
 
     #[test]
-    fn summary_reports_hosts_that_are_not_armed() {
-        let armed: Vec<String> = Vec::new();
-        let not_armed = vec!["db.service is enabled".to_owned()];
+    fn summary_reports_hosts_that_are_not_ready() {
+        let ready: Vec<String> = Vec::new();
+        let not_ready = vec!["db.service is enabled".to_owned()];
         assert!(push_summary(&[], &[]).ends_with("No agent is running\n"));
         let summary =
-            push_summary(&[("b", not_armed.clone()), ("c", armed.clone()), ("a", armed)], &["d".to_owned()]);
+            push_summary(&[("b", not_ready.clone()), ("c", ready.clone()), ("a", ready)], &["d".to_owned()]);
         assert!(
-            summary.contains("every host but d, and is in use on c, a\nb: NOT ARMED, so ")
+            summary.contains("every host but d, and is in use on c, a\nb: NOT READY, so ")
                 && summary.ends_with("db.service is enabled\n")
         );
-        assert!(!push_summary(&[("b", not_armed)], &[]).contains("in use"));
+        assert!(!push_summary(&[("b", not_ready)], &[]).contains("in use"));
     }
 
     #[test]
@@ -346,6 +348,6 @@ mod tests {
                 .starts_with("every host uses the previous configuration again. ")
         );
         let message = rollback_summary(["c", "b", "c"].into_iter());
-        assert!(message.contains("but b, c may have the new one. Correct the cause"), "{message}");
+        assert!(message.contains("but b, c may have the new one. Fix the cause"), "{message}");
     }
 }

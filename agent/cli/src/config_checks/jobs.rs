@@ -44,7 +44,7 @@ impl<'a> JobSecret<'a> {
     ) -> Result<Option<String>, JobSecretError> {
         let Some(path) = files.path(secret) else {
             return Ok(Some(format!(
-                "not checked, because the agent of this host does not have {secret} now. It needs a line LoadCredential= in `systemctl edit palisade`, and a restart"
+                "not checked, because the agent on this host does not currently have {secret}. Add a LoadCredential= line with `systemctl edit palisade`, then restart the agent"
             )));
         };
         let bytes = match secret::load(&SecretRef::File(path)) {
@@ -61,7 +61,7 @@ impl<'a> JobSecret<'a> {
             Self::Password(repository) if repository.tool == "restic" => Ok(password_mistake(&bytes)),
             Self::Password(_) => files.read_text(secret).map(Zeroizing::new).map(|text| {
                 if text.contains('\n') {
-                    Some("the file has several lines, and only the first one counts as the password")
+                    Some("the file has several lines, and only the first one is read as the password")
                 } else {
                     password_mistake(&bytes)
                 }

@@ -30,7 +30,7 @@ struct VolumeEntry<'a> {
 
 impl ComposeFile {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let unreadable = |reason: &str| format!("the output of `compose config` cannot be read: {reason}");
+        let unreadable = |reason: &str| format!("cannot parse the output of `compose config`: {reason}");
         let documents = YamlLoader::load_from_str(text).map_err(|error| unreadable(&error.to_string()))?;
         let document = documents.into_iter().find(|document| document["services"].as_hash().is_some());
         document.map(Self).ok_or_else(|| unreadable("it has no services"))

@@ -32,7 +32,7 @@ pub(super) fn query_compose(
     let reason =
         lines.iter().find(|line| line.contains("not a docker command")).or(lines.last()).unwrap_or(&"");
     Err(format!(
-        "`{} compose {}` fails for {}: {reason}",
+        "`{} compose {}` failed for {}: {reason}",
         engine.command(),
         arguments.join(" "),
         file.display()
@@ -46,7 +46,7 @@ pub(super) fn inspect(engine: ContainerEngine, kind: &str, names: &[&str]) -> Re
     }
     let json = query(engine, &[&[kind, "inspect", "--"], names].concat())?;
     serde_json::from_str(&json)
-        .map_err(|error| format!("{engine}'s description of a {kind} cannot be read: {error}"))
+        .map_err(|error| format!("cannot parse {engine}'s description of a {kind}: {error}"))
 }
 
 /// Runs `inspect` on all containers that match `ps --filter`.

@@ -118,7 +118,7 @@ fn check_unit_settings(unit: &str, file: &Path) -> Result<(), String> {
     }
     match unit_settings::first_lost_setting(&unit_text(unit)?, folder, &project_text) {
         Some(setting) => Err(format!(
-            "{unit} gives Compose {setting}, which the cluster would not. {}",
+            "{unit} passes {setting} to Compose, which the cluster would not do. {}",
             env_file_remedy(folder)
         )),
         None => Ok(()),
@@ -137,7 +137,7 @@ fn check_start_options<'a>(
     let is_one_off = string_at(container, "/Config/Labels/com.docker.compose.oneoff") == "True";
     if !service.is_empty() && !is_one_off && services.all(|known| known != service) {
         return Err(format!(
-            "container {name} runs, but Compose would not start its service {service}. Stop it, or set COMPOSE_PROFILES in {}",
+            "container {name} is running, but Compose would not start its service {service}. Stop it, or set COMPOSE_PROFILES in {}",
             folder.join(".env").display()
         ));
     }
@@ -153,7 +153,7 @@ fn check_start_options<'a>(
 
 fn env_file_remedy(folder: &Path) -> String {
     format!(
-        "Move that setting to {}, where a profile is COMPOSE_PROFILES, and start the project again without it",
+        "Move that setting to {} (for a profile, use COMPOSE_PROFILES), then start the project again without passing it",
         folder.join(".env").display()
     )
 }
@@ -211,11 +211,11 @@ impl EngineFinding {
         let container =
             containers.first().ok_or_else(|| format!("{} has no container {name}", self.engine))?;
         if is_true_at(container, "/HostConfig/AutoRemove") {
-            return Err(format!("container {name} is deleted when it stops. Create it again without `--rm`"));
+            return Err(format!("container {name} is deleted when it stops. Recreate it without `--rm`"));
         }
         if !["", "no", "never"].contains(&string_at(container, "/HostConfig/RestartPolicy/Name")) {
             self.check_restart_policy_is_removable(&format!(
-                "Create container {name} again with `--restart=no`"
+                "Recreate container {name} with `--restart=no`"
             ))?;
         }
         self.wrapper_units = container::wrapping_units(&ContainerSet::Single(self.engine, name.to_owned()))?;
@@ -342,13 +342,13 @@ fn writable_mount(container: &str, mount: &Value) -> Option<ContainerMount> {
 fn check_file(file: &Path) -> Result<(), String> {
     let path = file.display();
     if !file::exists(file)? {
-        return Err(format!("{path} does not exist. Copy the project's folder to this host"));
+        return Err(format!("{path} does not exist. Copy the project's directory to this host"));
     }
     if file.is_dir() {
-        return Err(format!("{path} is a folder. Name the Compose file in it"));
+        return Err(format!("{path} is a directory. Specify the Compose file in it"));
     }
     if file.starts_with("/tmp") || file.starts_with("/var/tmp") {
-        return Err(format!("{path} is in a temporary folder. Move the project, for example to /opt"));
+        return Err(format!("{path} is in a temporary directory. Move the project, for example to /opt"));
     }
     match file.parent().and_then(default_file) {
         Some(preferred) if has_default_name(file) && preferred != file => {
@@ -385,7 +385,7 @@ fn check_compose_files_match(container: &Value, file: &Path, environment: &str) 
     };
     match compose_files_of(container).into_iter().find(|other| !would_be_read(other)) {
         Some(other) => Err(format!(
-            "the containers of project {} were made from {}, which Compose does not read with {}. Merge the files, or remove these containers",
+            "the containers of project {} were created from {}, which Compose does not read together with {}. Merge the files, or remove these containers",
             project_label(container, ""),
             other.display(),
             file.display()

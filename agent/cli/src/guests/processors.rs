@@ -9,7 +9,7 @@ use palisade_guests::cpu_compatibility::{self, CpuMismatches, libvirt_uri};
 use palisade_libvirt::SYSTEM_URI;
 
 /// The advice at the end of each warning about an incompatible CPU.
-const REMEDY: &str = "To migrate live, give such a guest a processor model that all its hosts have, as `virsh hypervisor-cpu-baseline` finds it";
+const REMEDY: &str = "For live migration, give the VM a CPU model that all its hosts support. Run `virsh hypervisor-cpu-baseline` to find one";
 
 /// The result of libvirt's comparison of guests with the CPU of one target host.
 pub(crate) struct ProcessorComparison {
@@ -31,7 +31,7 @@ impl ProcessorComparison {
             Ok(mismatches) => mismatches,
             Err(reason) => {
                 return vec![format!(
-                    "a live migration to {to} may fail, because the processors could not be compared: {reason}"
+                    "a live migration to {to} may fail, because the CPUs could not be compared: {reason}"
                 )];
             }
         };
@@ -41,7 +41,7 @@ impl ProcessorComparison {
         }
         let warning = |(reason, guests): (&String, Vec<&String>)| {
             format!(
-                "{} cannot migrate live to {to}, because the processor there does not fit: {reason}. {REMEDY}",
+                "{} cannot migrate live to {to}, because the CPU there is not compatible: {reason}. {REMEDY}",
                 join_with_and(&guests)
             )
         };
@@ -80,7 +80,7 @@ mod tests {
             incompatibilities: Ok(missing_features.into()),
         };
         let expected = format!(
-            "erp and mail cannot migrate live to b, because the processor there does not fit: avx2. {REMEDY}"
+            "erp and mail cannot migrate live to b, because the CPU there is not compatible: avx2. {REMEDY}"
         );
         assert_eq!(successful.warnings(|guest| guest != "web"), [expected]);
         assert!(successful.is_incompatible_with("web") && !successful.is_incompatible_with("wiki"));

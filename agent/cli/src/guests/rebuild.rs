@@ -54,7 +54,7 @@ impl<'a> ReplicaRebuild<'a> {
             let Some((resource, peer)) = replicated::drbd_resource(workload).zip(peer) else { continue };
             if hosts.is_absent(&peer.name) {
                 print(&format!(
-                    "note: the volumes of {} are not checked, because {} is away\n",
+                    "note: the volumes of {} were not checked, because {} is unreachable\n",
                     workload.name, peer.name
                 ));
                 continue;
@@ -68,7 +68,10 @@ impl<'a> ReplicaRebuild<'a> {
             let layout = match read.and_then(|facts| facts.layout.ok_or_else(missing_file_error)) {
                 Ok(layout) => layout,
                 Err(reason) => {
-                    eprintln!("warning: the volumes of {} are not checked or made: {reason}", workload.name);
+                    eprintln!(
+                        "warning: the volumes of {} were not checked or created: {reason}",
+                        workload.name
+                    );
                     continue;
                 }
             };
@@ -96,7 +99,7 @@ impl<'a> ReplicaRebuild<'a> {
                 earlier.reserve(name, &mut facts);
             }
             let new = old.with_new_disks(name, &facts, group).map_err(|reason| {
-                CommandError::failed(format!("{reason}. Or name an empty disk with --disk"))
+                CommandError::failed(format!("{reason}. Alternatively, specify an empty disk with --disk"))
             })?;
             for host_layout in new.hosts.iter().filter(|host_layout| host_layout.host == *name) {
                 let (needed, free) = new.needed_and_free_bytes(host_layout, &facts)?;
@@ -104,7 +107,7 @@ impl<'a> ReplicaRebuild<'a> {
                     let guest = &new.name;
                     let group = &host_layout.volume_group;
                     return Err(CommandError::failed(format!(
-                        "{name} needs {} for {guest} in its volume group {group}, which has only {} left. Enlarge it with `vgextend`",
+                        "{name} needs {} for {guest} in its volume group {group}, which has only {} free. Extend it with `vgextend`",
                         format_size(needed),
                         format_size(free)
                     )));
@@ -122,11 +125,11 @@ impl<'a> ReplicaRebuild<'a> {
         if let Some(disk) = self.disk
             && self.lost_replicas().next().is_some()
         {
-            lines.push(format!("{disk} on {name} gets a volume group of LVM"));
+            lines.push(format!("{disk} on {name} will be used for an LVM volume group"));
         }
         for GuestReplica { workload, peer, layout, .. } in self.lost_replicas() {
             lines.push(format!(
-                "{name} gets the volumes of {workload}, and up to {} from {}",
+                "{name} will get the volumes of {workload}, and copy up to {} from {}",
                 format_size(total_bytes(layout)),
                 peer.name
             ));
@@ -151,7 +154,7 @@ impl<'a> ReplicaRebuild<'a> {
         for (GuestReplica { workload: guest, peer, .. }, layout) in
             self.lost_replicas().zip(self.plan_layouts(group.as_deref())?)
         {
-            print(&format!("making the volumes of {guest} on {}\n", host.name));
+            print(&format!("creating the volumes of {guest} on {}\n", host.name));
             hosts.ask(peer, &remote_tasks::configure_volumes(&layout))?;
             hosts.ask(host, &remote_tasks::replace_volumes(&layout, &host.name))?;
         }
@@ -170,7 +173,7 @@ impl<'a> ReplicaRebuild<'a> {
         loop {
             let status = agent_socket::status_of_host(Path::new(AGENT_SOCKET), &peer.name)?;
             let Some(workload) = status.workload_named(guest).filter(|workload| workload.should_run()) else {
-                print(&format!("{guest} is stopped. Its replica on {name} is filled when it starts\n"));
+                print(&format!("{guest} is stopped. Its replica on {name} will be synced when it starts\n"));
                 return Ok(());
             };
             let is_in_sync = replicated::is_in_sync(workload);
@@ -180,7 +183,7 @@ impl<'a> ReplicaRebuild<'a> {
                 .and_then(|replication| replication.replica_on(name)?.behind_bytes)
                 .unwrap_or(total);
             replicated::show_progress_bar(
-                format!("filling the replica of {guest}"),
+                format!("syncing the replica of {guest}"),
                 DiskCopyProgress {
                     copied_bytes: total.saturating_sub(lag_bytes),
                     total_bytes: total,
@@ -196,7 +199,7 @@ impl<'a> ReplicaRebuild<'a> {
                 last_progress_at = Instant::now();
             } else if last_progress_at.elapsed() > STEP_TIMEOUT {
                 return Err(CommandError::failed(format!(
-                    "the replica of {guest} on {name} makes no progress. To see the cause, run `palisade replica list {guest}`"
+                    "the replica of {guest} on {name} is not making progress. To see the cause, run `palisade replica list {guest}`"
                 )));
             }
             wait::pause(POLL_INTERVAL);

@@ -79,7 +79,7 @@ pub(crate) fn check_free_space(layout: &DrbdLayout, facts: [&HostStorageFacts; 2
         let group = &host_layout.volume_group;
         if needed > free {
             return Err(format!(
-                "{host} needs {} in its volume group {group}, which has only {} free. Enlarge it with `vgextend`",
+                "{host} needs {} in its volume group {group}, which has only {} free. Extend it with `vgextend`",
                 format_size(needed),
                 format_size(free)
             ));
@@ -107,7 +107,7 @@ pub(crate) fn create_volumes(
         )?;
     }
     let timeout_message = format!(
-        "DRBD does not have all volumes on both hosts. Open TCP port {} between them, and see `cat /proc/drbd`",
+        "DRBD does not have all volumes on both hosts. Open TCP port {} between them, and check `cat /proc/drbd`",
         layout.port
     );
     wait_until(&timeout_message, || hosts.ask(active_host, &remote_tasks::connect_volumes(layout)))?;
@@ -160,9 +160,7 @@ impl<'a> ReplicatedGuest<'a> {
     ) -> Result<Self, CommandError> {
         let guest = super::find_guest(cluster, name)?;
         let not_replicated = || {
-            CommandError::failed(format!(
-                "guest {name} was not added with --copy. Change its disks with virsh"
-            ))
+            CommandError::failed(format!("VM {name} was not added with --copy. Change its disks with virsh"))
         };
         let status = workload_status(&guest.workload)?.ok_or_else(not_replicated)?;
         let last_primary = status.replication.as_ref().ok_or_else(not_replicated)?.last_primary.as_ref();
@@ -208,7 +206,7 @@ impl<'a> ReplicatedGuest<'a> {
         let name = &self.status.name;
         if self.status.running_host().is_none() || !is_in_sync(&self.status) {
             return Err(CommandError::failed(format!(
-                "the guest must run, and both hosts must be in sync. See `palisade replica list {name}`"
+                "the VM must be running, and both replicas must be in sync. Run `palisade replica list {name}`"
             )));
         }
         hosts.ask(self.host, &remote_tasks::guest_facts(self.layout.domain()))

@@ -24,8 +24,7 @@ const DEFAULT_DEVICE_TIMEOUT: Duration = Duration::from_secs(3);
 const DEFAULT_MARGIN: Duration = Duration::from_secs(2);
 /// How long the test waits beyond the timeout and the margin before it declares the watchdog broken.
 const EXTRA_WAIT: Duration = Duration::from_secs(10);
-pub(crate) const NO_WATCHDOG_MESSAGE: &str = "this host has no watchdog that keeps running while the host is frozen, or its driver is not loaded. /usr/share/doc/palisade/manual/reference/watchdogs.md#drivers lists the \
-    drivers, and says how to load them";
+pub(crate) const NO_WATCHDOG_MESSAGE: &str = "this host has no watchdog that keeps running while the host is frozen, or its driver is not loaded. For the drivers and how to load them, see /usr/share/doc/palisade/manual/reference/watchdogs.md#drivers";
 
 /// Returns the current boot id, and the record of the last test.
 pub(crate) fn last_test() -> Result<(String, Option<WatchdogTrial>), CommandError> {
@@ -68,7 +67,7 @@ pub(crate) fn run_reset_test(
         ));
     }
     let question = format!(
-        "{} will reset this host in {} s. Everything that still runs on this host ends without a shutdown.\nType yes to continue: ",
+        "{} will reset this host in {} s. Anything still running on this host will be killed without a clean shutdown.\nType yes to continue: ",
         device.display(),
         timeout.as_secs()
     );
@@ -120,7 +119,7 @@ fn wait_for_reset(
         timeout = fallback_timeout;
         test.timeout_ms = time::duration_ms(fallback_timeout);
         print(&format!(
-            "{error}. So this test uses {} s. For a quicker recovery, raise `device_timeout` under [watchdog] above {rejected_secs} s, and test again\n",
+            "{error}. This test uses {} s instead. For faster recovery, raise `device_timeout` under [watchdog] above {rejected_secs} s, and test again\n",
             fallback_timeout.as_secs()
         ));
         Ok(watchdog)
@@ -151,7 +150,7 @@ fn wait_for_reset(
         }
     };
     Err(CommandError::failed(format!(
-        "{} has not reset this host within {} s, so this watchdog does not work, and the agent will not rely on it. Enable it in the firmware's settings, or use another one{disarm_warning}",
+        "{} did not reset this host within {} s, so this watchdog does not work, and the agent will not rely on it. Enable it in the firmware settings, or use another one{disarm_warning}",
         test.device.display(),
         limit.as_secs()
     )))

@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs `palisade` with `arguments` and `input` on `host`, and returns its standard output.
 pub(super) fn run(host: &str, arguments: &[&str], input: &[u8]) -> Result<Vec<u8>, String> {
-    let id = generate(&SystemRandom::new()).map_err(|_| "the kernel provides no random bytes")?;
+    let id = generate(&SystemRandom::new()).map_err(|_| "cannot get random bytes from the kernel")?;
     let id = u64::from_le_bytes(id.expose());
     let send_task = |task| {
         routes::push(&PushRequest { id, task })
@@ -51,5 +51,5 @@ pub(super) fn run(host: &str, arguments: &[&str], input: &[u8]) -> Result<Vec<u8
             Err(_) => {}
         }
     }
-    Err(format!("a step has not ended. See `journalctl -u 'palisade-push@*'` on {host}"))
+    Err(format!("a step did not finish. Run `journalctl -u 'palisade-push@*'` on {host}"))
 }

@@ -27,7 +27,7 @@ pub(super) fn explain_failure(destination: &str, output: &Output) -> String {
         Some(SSH_FAILED) => {
             let last = lines.last().copied().unwrap_or_default();
             format!(
-                "ssh has failed ({last}). Make sure that root on this host can run `ssh {destination}`, then run the same command again"
+                "ssh failed ({last}). Make sure that root on this host can run `ssh {destination}`, then run the same command again"
             )
         }
         _ if lacks_package(output) => {
@@ -36,7 +36,9 @@ pub(super) fn explain_failure(destination: &str, output: &Output) -> String {
             )
         }
         _ if message.contains("sudo: ") => {
-            format!("{message}. Let ssh log in as root, or let the user of ssh run sudo without a password")
+            format!(
+                "{message}. Configure ssh to log in as root, or allow the ssh user to run sudo without a password"
+            )
         }
         _ if message.is_empty() => output.status.to_string(),
         _ => message,
@@ -107,7 +109,7 @@ mod tests {
             ),
             (127, "sh: palisade: not found", "apt install"),
             (1, "sudo: palisade: command not found", "apt install"),
-            (1, "sudo: a password is required", "Let ssh log in as root"),
+            (1, "sudo: a password is required", "Configure ssh to log in as root"),
             (2, "palisade: one\npalisade: two\n", "one; two"),
             (3, "", "exit status: 3"),
         ] {

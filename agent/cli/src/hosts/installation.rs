@@ -40,7 +40,7 @@ pub(super) fn install(hosts: &HostConnections, host: &TargetHost, assume_yes: bo
     if !program::stdout(&mut status, TimeLimit::QUICK_QUERY).is_ok_and(|status| status.trim() == "installed")
     {
         return Err(
-            "This host has neither a working repository of Palisade nor its Debian package".to_owned()
+            "This host has neither a working Palisade repository nor a Palisade Debian package".to_owned()
         );
     }
     let question = format!(
@@ -53,7 +53,7 @@ pub(super) fn install(hosts: &HostConnections, host: &TargetHost, assume_yes: bo
     let repackaged = hosts.run(&local_host, &["sh", "-c", include_str!("own_package.sh")], b"");
     repackaged
         .and_then(|package| hosts.run(host, &["sh", "-c", INSTALL_FROM_STDIN], &package))
-        .map_err(|error| format!("The copy of this host's package has failed: {error}"))?;
+        .map_err(|error| format!("Installing a copy of this host's package failed: {error}"))?;
     print(&format!("{name}: a copy of this host's package palisade was installed\n"));
     Ok(())
 }
@@ -91,7 +91,7 @@ pub(crate) fn install_witness(
     let mut package = Vec::new();
     file.read_to_end(&mut package).map_err(unreadable)?;
     let installed = hosts.run(host, &["sh", "-c", INSTALL_FROM_STDIN], &package);
-    installed.map(drop).map_err(|error| format!("The installation of {path} has failed: {error}"))
+    installed.map(drop).map_err(|error| format!("Installing {path} failed: {error}"))
 }
 
 /// Tries to install `package` from the repository that the local host uses. Returns whether that succeeded.
@@ -111,9 +111,7 @@ fn install_from_repository(
             &repository,
         ) {
             Ok(_) => return Ok(true),
-            Err(error) => {
-                print(&format!("{name}: The installation from the repository has failed: {error}\n"))
-            }
+            Err(error) => print(&format!("{name}: installing from the repository failed: {error}\n")),
         }
     }
     Ok(false)

@@ -70,7 +70,7 @@ fn warn_about_failing_logins(hosts: &HostConnections) {
         for (other, result) in run_in_parallel(others, log_in) {
             let Err(reason) = result else { continue };
             print(&format!(
-                "warning: root on {0} still cannot run `ssh {1}` ({reason}). Check that {0} knows this name, and `PermitRootLogin` on {1}\n",
+                "warning: root on {0} still cannot run `ssh {1}` ({reason}). Check that {0} can resolve this name, and check `PermitRootLogin` on {1}\n",
                 host.name, other.name
             ));
         }
@@ -86,7 +86,7 @@ pub(crate) fn revoke(hosts: &HostConnections, revocation: &KeyRevocation) -> Res
     if !still_accessible.is_empty() {
         let machine = if revocation.is_host_replaced { "the old machine of " } else { "" };
         print(&format!(
-            "warning: {machine}{} may still log in as root on {}, by a line in root's authorized_keys that is not known to be Palisade's. Delete that line by hand\n",
+            "warning: {machine}{} can still log in as root on {}, through a line in root's authorized_keys that Palisade does not recognize as its own. Delete that line by hand\n",
             revocation.host,
             join_with_and(&still_accessible)
         ));

@@ -45,7 +45,7 @@ pub(crate) fn remove(
         from_cluster(cluster)?.into_iter().partition(|host| names.contains(&host.name.as_str()));
     if let Some(local_host) = leaving.iter().find(|host| host.ssh_destination.is_none()) {
         return Err(CommandError::usage(format!(
-            "{} is this host. Run the same command on another host of the cluster, which stays",
+            "{} is this host. Run the same command on a host that stays in the cluster",
             local_host.name
         )));
     }
@@ -67,10 +67,9 @@ pub(crate) fn remove(
     })?;
     let has_member = leaving.iter().any(|leaving_host| leaving_host.state == Membership::Member);
     let mut effects = if has_member { describe_moves(target)? } else { Vec::new() };
-    effects
-        .extend(emptied_site.map(|site| {
-            format!("Site {} has no host then, so the cluster has no sites any more", site.name)
-        }));
+    effects.extend(emptied_site.map(|site| {
+        format!("Site {} will have no hosts left, so the cluster will no longer have sites", site.name)
+    }));
 
     let reason = format!("{} was removed", describe_target(target));
     let text = changed.config.text().as_bytes();
@@ -110,7 +109,7 @@ fn print_remaining_steps(leaving: &[LeavingHost], unused_files: &[String]) {
     let mut steps: Vec<String> = leaving.iter().flat_map(LeavingHost::remaining_steps).collect();
     if !unused_files.is_empty() {
         steps.push(format!(
-            "the other hosts no longer need {}. You can delete this there",
+            "the other hosts no longer need {}. You can delete these files on those hosts",
             unused_files.join(", ")
         ));
     }
@@ -136,7 +135,7 @@ fn check_hosts_are_dispensable(
     let stranded: Vec<&str> = stranded.map(|workload| workload.name.as_str()).collect();
     if cluster.hosts.len() == 1 {
         return Err(CommandError::usage(
-            "this is the only host of the cluster. To end the cluster, run `palisade destroy`",
+            "this is the only host in the cluster. To remove the cluster, run `palisade destroy`",
         ));
     }
     if stranded.is_empty() {
@@ -252,7 +251,7 @@ fn describe_moves(target: HostsToLose<'_>) -> Result<Vec<String>, CommandError> 
         prediction.workloads.iter().map(|workload| workload.name.as_str()).collect();
     let (HostsToLose::Host(name) | HostsToLose::Site(name)) = target;
     let description =
-        format!("These workloads move from {name} to other hosts: {}", moving_workloads.join(", "));
+        format!("These workloads will move from {name} to other hosts: {}", moving_workloads.join(", "));
     Ok(if moving_workloads.is_empty() { Vec::new() } else { vec![description] })
 }
 
@@ -280,10 +279,10 @@ fn drain(leaving: &[LeavingHost]) -> Result<(), CommandError> {
         if await_status(DRAIN_TIMEOUT, |status| !status.workloads.iter().any(runs)).is_err() {
             order_all(OrderKind::Undrain)?;
             return Err(CommandError::failed(format!(
-                "{name}: its workloads have not moved away. `palisade status` shows why they stay"
+                "{name}: its workloads have not moved. Run `palisade status` to see why"
             )));
         }
-        print(&format!("{name} runs no workloads any more\n"));
+        print(&format!("{name} no longer runs any workloads\n"));
     }
     Ok(())
 }
@@ -298,7 +297,7 @@ fn stop_agent(hosts: &HostConnections, host: &TargetHost) -> Result<(), CommandE
         hosts.any(|host| host.is_out_of_cluster())
     };
     await_status(LEAVE_TIMEOUT, is_out).map_err(|states| {
-        failed(format!("its agent has stopped, but the other hosts have not heard this: {states}"))
+        failed(format!("its agent has stopped, but the other hosts have not noticed: {states}"))
     })
 }
 

@@ -40,7 +40,7 @@ impl EvacuationProgress {
         if total <= 1 || self.departed_count >= total {
             return None;
         }
-        Some(format!("{} of {total} workloads have left", self.departed_count))
+        Some(format!("{} of {total} workloads have moved", self.departed_count))
     }
 }
 
@@ -64,11 +64,11 @@ mod tests {
         let mut evacuation = EvacuationProgress::default();
         // Each word stands for one workload, and its letters are the hosts that the workload is on.
         for (placement, has_advanced, count) in [
-            ("a a a b", false, Some("0 of 3 workloads have left")),
-            ("ab a a b", false, Some("0 of 3 workloads have left")),
-            ("b a a b", true, Some("1 of 3 workloads have left")),
-            ("a a a b", false, Some("1 of 3 workloads have left")),
-            ("b a a b", false, Some("1 of 3 workloads have left")),
+            ("a a a b", false, Some("0 of 3 workloads have moved")),
+            ("ab a a b", false, Some("0 of 3 workloads have moved")),
+            ("b a a b", true, Some("1 of 3 workloads have moved")),
+            ("a a a b", false, Some("1 of 3 workloads have moved")),
+            ("b a a b", false, Some("1 of 3 workloads have moved")),
             ("b c c b", true, None),
         ] {
             let workload = |(id, hosts): (usize, &str)| WorkloadStatus {

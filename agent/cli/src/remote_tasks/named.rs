@@ -204,7 +204,7 @@ fn map_guests<T>(
 ) -> Result<Vec<T>, String> {
     guests
         .iter()
-        .map(|guest| step(guest).map_err(|reason| format!("guest {}: {reason}", guest.domain)))
+        .map(|guest| step(guest).map_err(|reason| format!("VM {}: {reason}", guest.domain)))
         .collect()
 }
 

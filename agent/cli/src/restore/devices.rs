@@ -32,10 +32,10 @@ pub(super) fn check(
     match (will_replace, will_start) {
         (true, true) => Ok(()),
         (false, _) => Err(CommandError::failed(format!(
-            "{device} is a device, and was not changed. To restore onto it, add --replace. To restore to another place, add --as DIR"
+            "{device} is a device, and was not changed. To restore onto it, add --replace. To restore elsewhere, add --as DIR"
         ))),
         (true, false) => Err(CommandError::failed(format!(
-            "{device} is a device, which gets its data while the guest runs. Start the cluster, and leave out --no-start"
+            "{device} is a device, which is filled while the VM is running. Start the cluster, and omit --no-start"
         ))),
     }
 }
@@ -48,7 +48,7 @@ pub(super) fn describe(restore: &PlannedRestore<'_>, folder: &Path) -> String {
         return device_lines;
     }
     format!(
-        "{device_lines}    The present content is kept in {}, which needs room for it and for the restored data\n",
+        "{device_lines}    The current content will be kept in {}, which needs room for it and for the restored data\n",
         folder.display()
     )
 }
@@ -126,7 +126,7 @@ impl<'a> DeviceRestore<'a> {
             let host = TargetHost { name: local_host.to_owned(), ssh_destination: None };
             replicated::move_disks(&HostConnections::connect_all(vec![host.clone()])?, &host, self.domain, &destinations).map_err(|failure| {
                 CommandError::failed(format!(
-                    "{} has the restored data, but only in files on this host: {}. Correct that, and run the restore again",
+                    "{} has the restored data, but only in files on this host: {}. Fix that, then run the restore again",
                     self.domain, failure.message
                 ))
             })?;
@@ -139,7 +139,7 @@ impl<'a> DeviceRestore<'a> {
             images.chain(self.state.iter().map(|(folder, _)| (*folder, PrivateFiles.remove_all(folder))))
         {
             removed.unwrap_or_else(|error| {
-                eprintln!("warning: {} cannot be removed: {error}. Delete it", path.display())
+                eprintln!("warning: {} could not be removed: {error}. Delete it by hand", path.display())
             });
         }
         Ok(())

@@ -78,10 +78,12 @@ impl<'a> ManagedWorkload<'a> {
         else {
             if backup.database_name().is_some() {
                 return Err(CommandError::failed(format!(
-                    "the agent on this host does not know the replicas of {name}. Start the cluster first, or restore to another place with --as DIR"
+                    "the agent on this host does not know the replicas of {name}. Start the cluster first, or restore elsewhere with --as DIR"
                 )));
             }
-            eprintln!("warning: no agent runs here. Check that workload {name} is not running on any host");
+            eprintln!(
+                "warning: no agent is running on this host. Check that workload {name} is not running on any host"
+            );
             return Ok(None);
         };
         let is_origin = check_host(backups, backup, state)?;
@@ -120,7 +122,7 @@ impl<'a> ManagedWorkload<'a> {
                 && !stays_mounted
             {
                 return Err(CommandError::failed(format!(
-                    "{} needs the file system {}, which is mounted only while workload {} runs. Restore with --as DIR to a directory outside of the saved paths, and copy the files that you need",
+                    "{} needs the file system {}, which is mounted only while workload {} runs. Restore with --as DIR to a directory outside the backed-up paths, and copy the files that you need",
                     target.display(),
                     mount.display(),
                     self.workload.name
@@ -137,17 +139,17 @@ impl<'a> ManagedWorkload<'a> {
         }
         if restore.is_live() {
             return format!(
-                "Workload {name} is started from the backup at once. If it does not answer, the present data comes back. Until its disks are copied, it needs the repository, cannot leave this host, and gets no backup.\n"
+                "Workload {name} will start from the backup immediately. If it fails its health check, the current data is put back. Until its disks are copied, it depends on the repository, cannot leave this host, and is not backed up.\n"
             );
         }
         let stop = if self.was_running {
-            format!("Workload {name} is stopped when the data is ready. ")
+            format!("Workload {name} will be stopped when the data is ready. ")
         } else {
             String::new()
         };
         if should_start {
             format!(
-                "{stop}Workload {name} is then started with the restored data. If it does not answer, the present data comes back.\n"
+                "{stop}Workload {name} will then be started with the restored data. If it fails its health check, the current data is put back.\n"
             )
         } else {
             format!("{stop}To start it afterwards, run `palisade workload start {name} --reason restored`\n")
@@ -165,7 +167,7 @@ impl<'a> ManagedWorkload<'a> {
         // Check again, because fetching the data may have taken hours.
         if check_host(self.backups, self.backup, &self.state()?)? != self.is_origin {
             return Err(CommandError::failed(
-                "the replicas of the data have changed during the restore. Run the command again",
+                "the replicas changed during the restore. Run the command again",
             ));
         }
         if self.can_keep_running(restore, should_start) {
@@ -175,7 +177,7 @@ impl<'a> ManagedWorkload<'a> {
         // Stop the workload, and swap the data.
         let lost = lost_volumes(self.backups, self.workload, self.is_origin)?;
         restore.record_workload_stopped(true, run)?;
-        run.report_step("stopping the workload, and exchanging its data");
+        run.report_step("stopping the workload, and replacing its data");
         let make_volumes = |()| {
             lost.map_or(Ok(()), |lost| lost.recreate(&self.backups.local_host_name, &self.workload.name))
         };
@@ -229,7 +231,7 @@ impl<'a> ManagedWorkload<'a> {
                 return self.request_new_backup(should_start, run);
             }
             (Ok(in_place), Err(failure)) => {
-                eprintln!("{}. Bringing the previous data back", failure.message);
+                eprintln!("{}. Putting the previous data back", failure.message);
                 self.stop()?;
                 self.release_start_reservation();
                 // The other replicas may already have the restored data, so the rollback needs a new
@@ -269,7 +271,7 @@ impl<'a> ManagedWorkload<'a> {
             }
         }
         Err(CommandError::failed(format!(
-            "nothing was restored, and the previous data is in its place: {}",
+            "nothing was restored, and the previous data is in place: {}",
             failure.message
         )))
     }
@@ -409,7 +411,7 @@ impl<'a> ManagedWorkload<'a> {
                 Some(host) if !has_new_failure => host,
                 Some(_) | None => {
                     return Err(CommandError::failed(format!(
-                        "workload {name} has failed with the restored data: {}",
+                        "workload {name} failed with the restored data: {}",
                         state.last_failure.unwrap_or_default()
                     )));
                 }
@@ -463,7 +465,7 @@ impl<'a> ManagedWorkload<'a> {
             run.clean_up()?;
             let job = BackupTask::Save.job_name(&self.backup.settings.name);
             match JobFiles(&job).request_run() {
-                Ok(()) => print("a new backup begins now. `palisade backup list` shows its result\n"),
+                Ok(()) => print("a new backup is starting. Run `palisade backup list` to see its result\n"),
                 Err(error) => eprintln!(
                     "warning: {job} cannot start: {error}. Run `palisade backup run {}`",
                     self.backup.settings.name
@@ -502,7 +504,7 @@ fn check_host(
     {
         Ok(data) => Ok(data == RestoredDataRole::SeedsAllReplicas),
         Err(error) => Err(CommandError::failed(format!(
-            "{error}. To leave the present data alone, restore to another place with --as DIR"
+            "{error}. To leave the current data untouched, restore elsewhere with --as DIR"
         ))),
     }
 }

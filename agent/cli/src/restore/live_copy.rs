@@ -19,10 +19,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// On a terminal, shows the progress until the copy has finished. Otherwise returns at once.
 pub(super) fn follow(backup: &str) -> CommandResult {
     if terminal::size().is_none() {
-        print("Its disks are being copied in the background. `palisade status` shows the progress\n");
+        print("Its disks are being copied in the background. Run `palisade status` to see the progress\n");
         return Ok(ExitCode::SUCCESS);
     }
-    print("Its disks are being copied. If you press Ctrl-C, the copy goes on in the background\n");
+    print("Its disks are being copied. If you press Ctrl-C, the copy continues in the background\n");
     let job = job_name(backup);
     let files = JobFiles(&job);
     if let Some(restore) = LiveRestore::read(backup)? {
@@ -41,14 +41,14 @@ pub(super) fn follow(backup: &str) -> CommandResult {
         });
     }
     let result = files.status().ok().and_then(|status| status.result);
-    print(&format!("{}\n", result.as_deref().unwrap_or("the copy has ended")));
+    print(&format!("{}\n", result.as_deref().unwrap_or("the copy has finished")));
     Ok(ExitCode::SUCCESS)
 }
 
 /// Applies `--salvage` to a live restore that is already in progress.
 pub(super) fn skip_damaged_data(mut restore: LiveRestore, is_confirmed: bool) -> CommandResult {
     print(
-        "The unfinished live restore goes on, with zeros in place of any data that is damaged in its backup\n",
+        "The unfinished live restore will continue, with zeros in place of any data that is damaged in its backup\n",
     );
     if !is_confirmed && !terminal::ask_for_yes("Type yes to continue: ")? {
         return Err(CommandError::failed("nothing was changed, because you did not answer yes"));

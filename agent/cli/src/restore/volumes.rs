@@ -33,7 +33,7 @@ impl LostVolumes {
         };
         let layout = read(local_host)?.layout.ok_or_else(|| {
             CommandError::failed(format!(
-                "no host has the volumes of {resource}, and /etc/drbd.d/{resource}.res is missing. Take that file from another host or from the backup of the cluster, or restore with --as DIR"
+                "no host has the volumes of {resource}, and /etc/drbd.d/{resource}.res is missing. Copy that file from another host or from the cluster backup, or restore with --as DIR"
             ))
         })?;
         let [first, second] = layout.hosts.each_ref().map(|host_layout| read(&host_layout.host));
@@ -45,7 +45,7 @@ impl LostVolumes {
                 &remote_tasks::are_volumes_unused(&layout, &host_layout.volume_group),
             )? {
                 return Err(CommandError::failed(format!(
-                    "{} has volumes of {resource}, which may have newer data than the backup. To use them, run `palisade replica origin {resource}` there. To give them up, run `lvrename` there for each of {}",
+                    "{} has volumes of {resource}, which may have newer data than the backup. To use them, run `palisade replica origin {resource}` there. To discard them, run `lvrename` there for each of {}",
                     host_layout.host,
                     layout.volume_paths(host_layout).join(" ")
                 )));
@@ -56,7 +56,7 @@ impl LostVolumes {
 
     pub(super) fn describe(&self) -> String {
         format!(
-            "No host has a replica of {}, so its volumes are created again.\n{}",
+            "No host has a replica of {}, so its volumes will be recreated.\n{}",
             self.layout.name, self.space_summary
         )
     }
@@ -81,7 +81,7 @@ impl LostVolumes {
     /// stopped.
     pub(super) fn recreate(&self, local_host: &str, workload: &str) -> Result<(), CommandError> {
         let Self { hosts, layout, .. } = self;
-        print(&format!("making the volumes of {workload}\n"));
+        print(&format!("creating the volumes of {workload}\n"));
         for host_layout in &layout.hosts {
             let host = replicated::find_host(hosts, &host_layout.host)?;
             hosts.ask(host, &remote_tasks::replace_volumes(layout, &host_layout.host))?;
@@ -91,7 +91,7 @@ impl LostVolumes {
         // so that this command does not race with it.
         for LayoutHost { host, .. } in &layout.hosts {
             let timeout_message =
-                format!("{host} does not use its new volumes. See `palisade replica list {workload}` there");
+                format!("{host} is not using its new volumes. Run `palisade replica list {workload}` there");
             replicated::wait_until(&timeout_message, || {
                 // Ask the host itself, because the others cannot tell an empty replica from a missing one.
                 let status = agent_socket::status_of_host(Path::new(AGENT_SOCKET), host)?;

@@ -59,10 +59,10 @@ impl ImportedConfig<'_> {
             name.chars().map(|character| if character.is_ascii_alphanumeric() { character } else { '-' });
         let name: String = name.take(CLUSTER_NAME_MAX).collect();
         let mut text = format!(
-            "# Made from a configuration of Pacemaker by `palisade import pacemaker`. All settings: man 5 palisade.toml\n\
+            "# Converted from a Pacemaker configuration by `palisade import pacemaker`. All settings: man 5 palisade.toml\n\
              # Replace each value that is marked EXAMPLE. `palisade describe` prints the right values on each host.\n\n\
-             [cluster]\nname = {}\nkeys = [ {{ id = 1, file = \"/etc/palisade/cluster.key\" }} ]   # `palisade keygen` makes this file\n\n\
-             # Fences are only recorded, and no host is switched off, until you run `palisade enforce`.\n\
+             [cluster]\nname = {}\nkeys = [ {{ id = 1, file = \"/etc/palisade/cluster.key\" }} ]   # `palisade keygen` creates this file\n\n\
+             # Fences are only recorded, and no host is powered off, until you run `palisade enforce`.\n\
              [fencing]\nmode = \"shadow\"\n",
             quote_toml(if name.is_empty() { "imported" } else { &name })
         );

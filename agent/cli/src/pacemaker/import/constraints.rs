@@ -66,15 +66,15 @@ struct ResourceSet<'a> {
 /// The template of the message that says why a constraint is skipped. See [`ImportMessages::add`].
 type SkipReason = &'static str;
 
-const HAS_RULE: SkipReason = "constraint<|s> {} <was|were> left out, because <its rule depends|their rules depend> on the state of the cluster or on the time, and Palisade does not have rules. Choose the `hosts` of <its|their> workloads by hand. To keep workloads off a host that has lost its network, use a [[probe]] with on_failure = \"drain\"";
+const HAS_RULE: SkipReason = "constraint<|s> {} <was|were> left out, because <its rule depends|their rules depend> on the cluster state or the time, and Palisade has no rules. Choose the `hosts` of <its|their> workloads by hand. To keep workloads off a host that has lost its network, use a [[probe]] with on_failure = \"drain\"";
 const INVALID_PATTERN: SkipReason = "constraint<|s> {} <was|were> left out, because <its pattern is|their patterns are> not valid. Correct `hosts` of the matching workloads by hand";
 const NO_NODE: SkipReason =
     "constraint<|s> {} <was|were> left out, because <it does|they do> not name a node";
-const MANUAL_MOVE: SkipReason = "constraint<|s> {} <is|are> from a manual move or ban in Pacemaker, and <has|have> changed `hosts` of <its|their> workloads. Check `hosts` in the new file";
+const MANUAL_MOVE: SkipReason = "constraint<|s> {} <comes|come> from a manual move or ban in Pacemaker, and <has|have> changed `hosts` of <its|their> workloads. Check `hosts` in the new file";
 const OPTIONAL_ORDER: SkipReason = "constraint<|s> {} <was|were> left out, because <it only applies|they only apply> to resources that start at the same time. Palisade starts workloads in any order, unless one has `start_after`";
 const OTHER_ACTIONS: SkipReason = "constraint<|s> {} <was|were> left out, because <it orders|they order> actions other than starts, and `start_after` only orders starts";
 const ONE_OF_SEVERAL: SkipReason = "constraint<|s> {} <was|were> left out, because <it waits|they wait> for one of several resources, and `start_after` waits for all of them";
-const NODE_ATTRIBUTE: SkipReason = "constraint<|s> {} <was|were> left out, because <it compares|they compare> an attribute of the nodes. Correct `hosts` of <its|their> workloads by hand";
+const NODE_ATTRIBUTE: SkipReason = "constraint<|s> {} <was|were> left out, because <it compares|they compare> a node attribute. Correct `hosts` of <its|their> workloads by hand";
 const TOO_MANY_RESOURCES: SkipReason =
     "constraint<|s> {} <was|were> left out, because <it names|they name> too many resources";
 const UNKNOWN_TYPE: SkipReason =

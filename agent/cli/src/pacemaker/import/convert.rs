@@ -18,19 +18,19 @@ use super::{devices, unconverted, valid_config, workloads};
 /// 100 MB of memory.
 const ELEMENTS_MAX: u32 = 1_000_000;
 
-const NO_FENCING: &str = "Pacemaker ran without fencing ({}). Palisade starts the workloads of a lost host elsewhere only after a fence device has confirmed that the host is off";
+const NO_FENCING: &str = "Pacemaker ran without fencing ({}). Palisade starts the workloads of a failed host elsewhere only after a fence device has confirmed that the host is off";
 const RESOURCES_SUSPENDED: &str = "Pacemaker is in maintenance mode, or stops all resources ({}). Palisade starts all workloads of the new file";
-const QUORUM_POLICY: &str = "{} was left out. A host without a quorum keeps its workloads running until it is fenced, unless the cluster has a [watchdog] or a device that isolates hosts. To have it stop them, write on_quorum_loss = \"stop\" into [cluster]";
-const WITNESS: &str = "a cluster of two hosts needs a witness on a third machine. `man 5 palisade.toml` explains [witness], and `palisade keygen witness` makes its key";
+const QUORUM_POLICY: &str = "{} was left out. A host without quorum keeps its workloads running until it is fenced, unless the cluster has a [watchdog] or a device that isolates hosts. To stop them instead, set on_quorum_loss = \"stop\" in [cluster]";
+const WITNESS: &str = "a cluster of two hosts needs a witness on a third machine. See [witness] in `man 5 palisade.toml`, and run `palisade keygen witness` to create its key";
 const NOT_A_MEMBER: &str = "node<|s> {} <was|were> left out, because <it is not a member|they are not members> of the cluster. Palisade has no remote nodes, so every host runs the Palisade agent";
 const DUPLICATE_NODE: &str =
-    "another entry of node<|s> {} <was|were> left out, because one host has one name";
-const STANDBY: &str = "host<|s> {} <is|are> in standby in Pacemaker. After the start of the new cluster, run `palisade host drain` for <it|each>";
-const MAINTENANCE: &str = "host<|s> {} <is|are> in maintenance in Pacemaker. After the start of the new cluster, run `palisade maintenance on` for <it|each>";
-const NO_DEVICE: &str = "host<|s> {} <has|have> no fence device, so no other host can switch <it|them> off. `palisade describe` on <this host|each of these hosts> prints a [[device]] for its BMC";
-const DEPENDENCY_DISABLED: &str = "workload<|s> {} <starts|start> without waiting for the workloads in brackets, which are commented out. Once these are in use, write their names into `start_after`";
+    "a duplicate entry for node<|s> {} <was|were> left out, because host names must be unique";
+const STANDBY: &str = "host<|s> {} <is|are> in standby in Pacemaker. After the new cluster has started, run `palisade host drain` for <it|each>";
+const MAINTENANCE: &str = "host<|s> {} <is|are> in maintenance in Pacemaker. After the new cluster has started, run `palisade maintenance on` for <it|each>";
+const NO_DEVICE: &str = "host<|s> {} <has|have> no fence device, so no other host can power <it|them> off. Run `palisade describe` on <this host|each of these hosts> to print a [[device]] for its BMC";
+const DEPENDENCY_DISABLED: &str = "workload<|s> {} <starts|start> without waiting for the workloads in brackets, which are commented out. Once these are in use, add their names to `start_after`";
 const ONLY_AT_START: &str = "workload<|s> {} <waits|wait> for the workloads in brackets only when <it starts|they start>. If those stop later, <it keeps|they keep> running";
-const EXAMPLE: &str = "the values marked EXAMPLE in the new file are not real. `palisade init NAME HOST... --from-pacemaker` finds the real ones, and takes the passwords and certificates along";
+const EXAMPLE: &str = "the values marked EXAMPLE in the new file are placeholders. Run `palisade init NAME HOST... --from-pacemaker` to find the real values and copy the passwords and certificates";
 
 /// The messages that `palisade init` omits, because it performs or reports these steps itself.
 pub(super) const MESSAGES_HANDLED_BY_INIT: [&str; 6] = [
@@ -100,7 +100,7 @@ fn configuration<'a>(document: &'a Document<'a>) -> Result<Node<'a, 'a>, String>
     let Some(cib) = root.descendants().find(|element| element.has_tag_name("cib")) else {
         let root_tag: String = root.tag_name().name().chars().take(40).collect();
         return Err(format!(
-            "the input is not a CIB of Pacemaker, because it begins with <{root_tag}> instead of <cib>"
+            "the input is not a Pacemaker CIB, because it begins with <{root_tag}> instead of <cib>"
         ));
     };
     let configuration = cib.children().find(|inner| inner.has_tag_name("configuration"));

@@ -43,18 +43,18 @@ const IGNORED_OPTIONS: [&str; 5] = ["action", "option", "delay", "method", "ston
 const SCSI_RESERVATION: &str = "fence device<|s> {} <was|were> left out, because <it fences|they fence> by SCSI reservations. Write a [[storage]] with its `luns`, and a [[device]] of kind \"scsi\" for every host. A workload with a virtual IP also needs proofs = [\"storage_revoked\"]";
 const KDUMP: &str = "fence device<|s> {} <was|were> left out, because <it only waits|they only wait> for a crash dump, and <does|do> not power off a host";
 const DISABLED: &str = "fence device<|s> {} <was|were> left out, because <it is|they are> disabled in Pacemaker (target-role=Stopped)";
-const RULE: &str = "fence device<|s> {} <was|were> left out, because <its|their> options depend on a rule, and Palisade does not have rules. Write <its|their> [[device]] by hand";
-const NO_TARGET: &str = "fence device<|s> {} <was|were> left out, because nothing says which hosts <it fences|they fence> (pcmk_host_list, or the fencing topology). `palisade describe` on each host prints the [[device]] of its BMC";
+const RULE: &str = "fence device<|s> {} <was|were> left out, because <its|their> options depend on a rule, and Palisade has no rules. Write <its|their> [[device]] by hand";
+const NO_TARGET: &str = "fence device<|s> {} <was|were> left out, because nothing says which hosts <it fences|they fence> (pcmk_host_list, or the fencing topology). Run `palisade describe` on each host to print a [[device]] for its BMC";
 const SEVERAL_TARGETS: &str = "fence device<|s> {} <was|were> left out, because <it is|each is> one BMC for several hosts. Write a [[device]] for each host with the address of the host's own BMC";
-const CLUSTER_GLUE: &str = "fence device<|s> {} <was|were> left out, because <it uses an agent|they use agents> of cluster-glue. Use the fence agent for the same hardware, from the package fence-agents";
-const NO_TEMPLATE: &str = "fence device<|s> {} <was|were> left out, because <its template is|their templates are> missing in the CIB";
+const CLUSTER_GLUE: &str = "fence device<|s> {} <was|were> left out, because <it uses a cluster-glue agent|they use cluster-glue agents>. Use the fence agent for the same hardware, from the package fence-agents";
+const NO_TEMPLATE: &str = "fence device<|s> {} <was|were> left out, because <its template is|their templates are> missing from the CIB";
 const NO_LEVEL: &str = "fence device<|s> {} <was|were> left out for the hosts in brackets, because the fencing levels of these hosts do not use <it|them>";
-const DELAY: &str = "{} <was|were> left out. Hosts cannot fence each other at the same time, because only hosts with a quorum fence";
+const DELAY: &str = "{} <was|were> left out. Hosts cannot fence each other at the same time, because only hosts with quorum may fence";
 /// The message about a watchdog fence agent, or about the cluster property `have-watchdog`.
 pub(super) const WATCHDOG_USED_MESSAGE: &str = "the Pacemaker cluster uses a watchdog ({}). Palisade uses the hardware watchdog itself. Once Pacemaker is stopped, remove the package sbd, and run `palisade watchdog setup`";
 pub(super) const SECRETS_MESSAGE: &str = "secrets were not copied. Create each of these files with `install -m 600 /dev/null FILE`, and write the secret into it with an editor: {}";
-pub(super) const NO_ADDRESS_MESSAGE: &str = "the address<|es> of fence device<|s> {} <is|are> not numeric. Write the IP address of the BMC into `address`, because names may fail to resolve in an outage";
-pub(super) const CERTIFICATE_MESSAGE: &str = "write the certificate of each BMC, or of the CA that signed it, into the file in brackets: {}. `openssl s_client -connect ADDRESS:443 </dev/null | openssl x509` prints it";
+pub(super) const NO_ADDRESS_MESSAGE: &str = "the address<|es> of fence device<|s> {} <is|are> not numeric. Set `address` to the IP address of the BMC, because names may fail to resolve in an outage";
+pub(super) const CERTIFICATE_MESSAGE: &str = "write the certificate of each BMC, or of the CA that signed it, into the file in brackets: {}. To print it, run `openssl s_client -connect ADDRESS:443 </dev/null | openssl x509`";
 const BMC_KEY: &str = "the BMC key Kg of fence device<|s> {} must be written as text, not in hexadecimal";
 
 /// The fence agents' secrets that were found in the CIB, keyed by the file to write them to.

@@ -61,7 +61,7 @@ pub(crate) fn import_for_init(
     for node in &draft.hosts {
         let host = host_for_node(node).ok_or_else(|| {
             format!(
-                "Pacemaker has the node {}, but the hosts are {}. Name every node as a host",
+                "Pacemaker has the node {}, but the hosts are {}. List every Pacemaker node as a host",
                 sanitize_name(node),
                 hosts.join(", ")
             )

@@ -21,12 +21,12 @@ pub(crate) const NOT_A_CIB_HINT: &str = "Save the configuration on a host of the
 const OTHER_FORMATS: [(&[&str], &str, &str); 5] = [
     (
         &["cluster name:", "corosync nodes:", "resources:", "pcs "],
-        "an output of pcs for people",
+        "human-readable output of pcs",
         "pcs cluster cib cib.xml",
     ),
     (
         &["node ", "primitive ", "property ", "crm "],
-        "an output of `crm configure show` without `xml`",
+        "the output of `crm configure show` without `xml`",
         "crm configure show xml >cib.xml",
     ),
     (&["stack:", "cluster summary:"], "the status of the cluster", "cibadmin --query >cib.xml"),

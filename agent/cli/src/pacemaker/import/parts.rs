@@ -39,11 +39,11 @@ pub(super) const MIGRATION_OPTIONS: [&str; 8] = [
     "autoset_utilization_host_memory",
     "autoset_utilization_hv_memory",
 ];
-const RULE_DEPENDENT: &str = "workload<|s> {} <is|are> commented out, because options of <its|their> parts depend on a rule, and Palisade does not have rules. Write the options that apply on all hosts";
-const CIBSECRET: &str = "workload<|s> {} <is|are> commented out, because options of <its|their> parts are secrets of Pacemaker, which `cibsecret get RESOURCE OPTION` prints. Give the resource agents the names of files with the secrets instead";
-const SECRET: &str = "workload<|s> {} <is|are> commented out, because options of <its|their> parts may contain secrets, and cluster.toml must not contain secrets. Give the resource agents the names of files with the secrets instead";
+const RULE_DEPENDENT: &str = "workload<|s> {} <is|are> commented out, because options of <its|their> parts depend on a rule, and Palisade has no rules. Write the options that apply on all hosts";
+const CIBSECRET: &str = "workload<|s> {} <is|are> commented out, because options of <its|their> parts are Pacemaker secrets, which `cibsecret get RESOURCE OPTION` prints. Put the secrets in files, and pass the file names to the resource agents instead";
+const SECRET: &str = "workload<|s> {} <is|are> commented out, because options of <its|their> parts may contain secrets, and cluster.toml must not contain secrets. Put the secrets in files, and pass the file names to the resource agents instead";
 const NO_TEMPLATE: &str =
-    "workload<|s> {} <is|are> commented out, because the templates of resources are missing in the CIB";
+    "workload<|s> {} <is|are> commented out, because resource templates are missing from the CIB";
 const UNSUPPORTED_CLASS: &str = "workload<|s> {} <is|are> commented out, because Palisade cannot run agents of this class. Write a systemd unit for the resource";
 const MOUNT: &str = "workload<|s> {} <is|are> commented out, because a mount unit is not a service. For a file system, write { ocf = \"heartbeat:Filesystem\", options = { ... } }";
 const NO_SERVICE: &str = "workload<|s> {} <is|are> commented out, because <its unit is|their units are> not a service. Write the name of the service that <this unit starts|these units start>";

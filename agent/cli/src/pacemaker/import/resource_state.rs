@@ -30,7 +30,7 @@ pub(crate) fn parse_active_resources(xml: &str) -> Result<Vec<ActiveResource>, S
     let document = parse(xml)?;
     let section = |name: &str| {
         let section = document.root_element().children().find(|section| section.has_tag_name(name));
-        section.ok_or_else(|| format!("the answer of crm_mon has no <{name}>"))
+        section.ok_or_else(|| format!("the output of crm_mon has no <{name}>"))
     };
     let attribute_of = |element: roxmltree::Node<'_, '_>, name: &str| {
         sanitize_comment(element.attribute(name).unwrap_or_default())
@@ -38,7 +38,7 @@ pub(crate) fn parse_active_resources(xml: &str) -> Result<Vec<ActiveResource>, S
     for node in section("nodes")?.children().filter(|node| node.attribute("type") == Some("member")) {
         if attribute_of(node, "online") != "true" || attribute_of(node, "unclean") == "true" {
             return Err(format!(
-                "node {} is not online in Pacemaker, and may run resources. Start Pacemaker there",
+                "node {} is not online in Pacemaker, and may be running resources. Start Pacemaker there",
                 attribute_of(node, "name")
             ));
         }
@@ -53,7 +53,7 @@ pub(crate) fn parse_active_resources(xml: &str) -> Result<Vec<ActiveResource>, S
         let id = attribute_of(resource, "id");
         if attribute_of(resource, "managed") == "false" || attribute_of(resource, "blocked") == "true" {
             return Err(format!(
-                "Pacemaker will not stop {id}, which is unmanaged, blocked or in maintenance. `crm_mon -1` shows why"
+                "Pacemaker will not stop {id}, which is unmanaged, blocked or in maintenance. Run `crm_mon -1` to see why"
             ));
         }
         let nodes: Vec<String> = resource

@@ -20,22 +20,22 @@ const UNITS_MAX: usize = 1024;
 /// The maximum number of parts in one workload.
 pub(super) const MAX_PARTS: usize = 16;
 
-const CLONE: &str = "clone<|s> {} <was|were> left out. A clone runs on several hosts at once, and a workload of Palisade on one. Let systemd start <its service|their services> on every host";
-const PROMOTABLE: &str = "promotable clone<|s> {} <was|were> left out, because only DRBD with one primary is imported. For PostgreSQL, run `palisade replica setup`. For other data, write a part `copy`";
+const CLONE: &str = "clone<|s> {} <was|were> left out. A clone runs on several hosts at once, but a Palisade workload runs on only one. Let systemd start <its service|their services> on every host";
+const PROMOTABLE: &str = "promotable clone<|s> {} <was|were> left out, because only DRBD with one primary is imported. For PostgreSQL, run `palisade replica setup`. For other data, add a `copy` part";
 const BUNDLE: &str = "bundle<|s> {} <was|were> left out. Create <its container|their containers> with `podman create` on every host, and write a workload with `podman`";
 const REMOTE: &str = "resource<|s> {} <was|were> left out, because <it connects|they connect> to remote nodes. Palisade has no such nodes, so every host runs the Palisade agent";
 const EMPTY: &str = "resource<|s> {} <was|were> left out, because <it has|they have> no parts";
-const FENCE_GROUP: &str = "{} <was|were> left out, because every host with a quorum can use all fence devices without a group or a clone";
+const FENCE_GROUP: &str = "{} <was|were> left out, because every host with quorum can use all fence devices without a group or a clone";
 
-const WITH_CLONE: &str = "workload<|s> {} <is|are> commented out, because <it|each> must run on the same host as a clone, which was left out. If the service of the clone runs on all hosts, remove the # before the lines, and let a [[probe]] of the service with on_failure = \"drain\" move the workload. If it does not, write the service into `parts` too";
-const WITH_PROMOTED: &str = "workload<|s> {} <is|are> commented out, because <it|each> must run on the same host as a promotable clone, in a way that cannot be imported. Write a part `drbd`, `postgres` or `copy` before its other parts";
-const WITH_OTHER: &str = "workload<|s> {} <is|are> commented out, because <it|each> must run on the same host as a resource that was left out. Write that resource into `parts` too";
-const APART_FROM_OTHER: &str = "workload<|s> {} <is|are> commented out, because <it|each> must not share a host with a resource that was left out. Write only hosts without that resource into `hosts`, then remove the # before the lines";
-const TICKET: &str = "workload<|s> {} <is|are> commented out, because <it|each> may only run while the site holds a ticket, and Palisade does not have tickets. Make a separate cluster for each site, and write the workload into one of them";
-const NO_ORDER: &str = "workload<|s> {} <is|are> commented out, because <it|each> must share a host with others, and the constraints do not say in which order they start. Write them into `parts` of one workload, in the order of their start";
+const WITH_CLONE: &str = "workload<|s> {} <is|are> commented out, because <it|each> must run on the same host as a clone, which was left out. If the service of the clone runs on all hosts, uncomment the lines, and let a [[probe]] of the service with on_failure = \"drain\" move the workload. If it does not, add the service to `parts`";
+const WITH_PROMOTED: &str = "workload<|s> {} <is|are> commented out, because <it|each> must run on the same host as a promotable clone, in a way that cannot be imported. Add a `drbd`, `postgres` or `copy` part before its other parts";
+const WITH_OTHER: &str = "workload<|s> {} <is|are> commented out, because <it|each> must run on the same host as a resource that was left out. Add that resource to `parts`";
+const APART_FROM_OTHER: &str = "workload<|s> {} <is|are> commented out, because <it|each> must not share a host with a resource that was left out. List only hosts without that resource in `hosts`, then uncomment the lines";
+const TICKET: &str = "workload<|s> {} <is|are> commented out, because <it|each> may only run while the site holds a ticket, and Palisade has no tickets. Create a separate cluster for each site, and add the workload to one of them";
+const NO_ORDER: &str = "workload<|s> {} <is|are> commented out, because <it|each> must share a host with others, and the constraints do not say in which order they start. List them in the `parts` of one workload, in start order";
 const MERGED: &str = "workload<|s> {} <has|have> several resources as parts, because these must run on the same host and start one after the other";
-const OPTIONAL_COLOCATION: &str = "constraint<|s> {} <was|were> left out, because <it only prefers|they only prefer> that two resources share a host. If they must share it, write them into `parts` of one workload";
-const OPTIONAL_ADDRESS_COLOCATION: &str = "workload<|s> {} <is|are> commented out, because <it is an address that prefers|they are addresses that prefer> the host of a service, and clients would not reach the service on another host. Write the address and the service into `parts` of one workload";
+const OPTIONAL_COLOCATION: &str = "constraint<|s> {} <was|were> left out, because <it only prefers|they only prefer> that two resources share a host. If they must share it, list them in the `parts` of one workload";
+const OPTIONAL_ADDRESS_COLOCATION: &str = "workload<|s> {} <is|are> commented out, because <it is an address that prefers|they are addresses that prefer> the host of a service, and clients would not reach the service on another host. List the address and the service in the `parts` of one workload";
 const NO_SCORE: &str =
     "constraint<|s> {} <was|were> left out, because the score 0 has no effect in Pacemaker either";
 pub(super) const WITH_LEFT_OUT: &str =

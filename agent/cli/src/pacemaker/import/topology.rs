@@ -6,7 +6,7 @@ use super::element::CibElement;
 use super::messages::{ImportMessages, Severity};
 use super::values::{NamePattern, parse_list};
 
-const LEFT_OUT: &str = "fencing level<|s> {} <was|were> left out, because <it names|they name> no host of the new cluster, or no level from 1 to 9. Write `level` into the [[device]] tables of <this level|these levels> by hand";
+const LEFT_OUT: &str = "fencing level<|s> {} <was|were> left out, because <it names|they name> no host of the new cluster, or no level from 1 to 9. Set `level` in the [[device]] tables of <this level|these levels> by hand";
 
 /// Returns the hosts among `candidates` that a `<fencing-level>` applies to.
 fn target_hosts<'a>(level: CibElement<'_>, cib: &Cib<'_>, candidates: &[&'a str]) -> Vec<&'a str> {

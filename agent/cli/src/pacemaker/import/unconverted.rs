@@ -20,20 +20,20 @@ enum SettingScope {
     Cluster,
 }
 
-const FAILURES: &str = "{} <was|were> left out. A workload of Palisade stays on its host until the host is lost or drained, or until it has failed three times within ten minutes";
-const ON_FAIL: &str = "{} <was|were> left out. If a part fails or its check does, Palisade starts it again, and another host starts the workload after three failures within ten minutes";
-const MONITOR: &str = "{} of the action `monitor` <was|were> left out. Palisade checks every ten seconds whether each part runs. To ask a service whether it answers, write a `check` into its part";
-const ACTION: &str = "{} <was|were> left out, because only the time-outs of starts and stops can be set (`start_timeout`, `stop_timeout`)";
-const UTILIZATION: &str = "{} <was|were> left out. Palisade only counts memory. Write `memory` into each [[host]] and into the workloads that need much";
+const FAILURES: &str = "{} <was|were> left out. A Palisade workload stays on its host until the host fails or is drained, or until the workload has failed three times within ten minutes";
+const ON_FAIL: &str = "{} <was|were> left out. If a part or its health check fails, Palisade restarts it. After three failures within ten minutes, the workload moves to another host";
+const MONITOR: &str = "{} of the `monitor` action <was|were> left out. Palisade checks every ten seconds whether each part is running. To test whether a service responds, add a `check` to its part";
+const ACTION: &str = "{} <was|were> left out, because only start and stop timeouts can be set (`start_timeout`, `stop_timeout`)";
+const UTILIZATION: &str = "{} <was|were> left out. Palisade only counts memory. Set `memory` in each [[host]], and in the workloads that need a lot of it";
 const NODE: &str =
-    "node attribute<|s> {} <was|were> left out. Palisade chooses a host by `hosts` of the workload";
-const REMOTE: &str = "{} <was|were> left out. Palisade has no guest nodes, so services inside of a guest need a cluster of their own";
+    "node attribute<|s> {} <was|were> left out. Palisade chooses a host from the workload's `hosts`";
+const REMOTE: &str = "{} <was|were> left out. Palisade has no guest nodes, so services inside a VM need a cluster of their own";
 const ADDRESS: &str =
     "option<|s> {} <was|were> left out, because the Palisade agent adds and announces addresses itself";
 const GUEST: &str =
-    "option<|s> {} <was|were> left out, because the Palisade agent starts and migrates guests itself";
-const OPTION: &str = "option<|s> {} <was|were> left out, because the part has no such <option|options>. Write <it|them> into the configuration of the service";
-const FENCE_OPTION: &str = "option<|s> {} of fence devices <was|were> left out. `palisade check fences` shows whether the devices work without <it|them>. `deadline` and `retries` of a [[device]] limit its commands";
+    "option<|s> {} <was|were> left out, because the Palisade agent starts and migrates VMs itself";
+const OPTION: &str = "option<|s> {} <was|were> left out, because the part has no such <option|options>. Set <it|them> in the service's own configuration";
+const FENCE_OPTION: &str = "option<|s> {} of fence devices <was|were> left out. Run `palisade check fences` to see whether the devices work without <it|them>. `deadline` and `retries` of a [[device]] limit its commands";
 const FENCE_CHECK: &str =
     "{} of fence devices <was|were> left out, because Palisade checks all fence devices regularly";
 const REDUNDANT_META: &str =
@@ -41,15 +41,15 @@ const REDUNDANT_META: &str =
 const META: &str = "meta attribute<|s> {} <was|were> left out, because Palisade has no equivalent";
 const PLACEMENT: &str = "cluster option<|s> {} <was|were> left out. Palisade starts a workload on the first of its `hosts` that can run it";
 const CLUSTER: &str = "cluster option<|s> {} <was|were> left out, because Palisade does not need <it|them>";
-const RULE_DEPENDENT: &str = "{} <was|were> left out, because <it only applies|they only apply> under a rule, and Palisade does not have rules";
+const RULE_DEPENDENT: &str = "{} <was|were> left out, because <it only applies|they only apply> under a rule, and Palisade has no rules";
 const ALERTS: &str = "alert<|s> {} <was|were> left out. Palisade reports events by MQTT and Prometheus. See [telemetry] and [metrics] in `man 5 palisade.toml`";
-const ACLS: &str = "access rule<|s> {} <was|were> left out. With Palisade, members of the group `palisade` may read the state of the cluster, and only root may change it";
+const ACLS: &str = "access rule<|s> {} <was|were> left out. With Palisade, members of the `palisade` group may read the state of the cluster, and only root may change it";
 const TAGS: &str = "tag<|s> {} <was|were> left out, because no constraint uses <it|them>";
 const TEMPLATES: &str = "template<|s> {} <was|were> left out, because no resource uses <it|them>";
 const DESCRIPTIONS: &str = "the description<|s> of {} <was|were> left out";
-const DISCOVERY: &str = "`resource-discovery` of constraint<|s> {} <was|were> left out. Palisade looks on all hosts of a workload whether it already runs";
+const DISCOVERY: &str = "`resource-discovery` of constraint<|s> {} <was|were> left out. Palisade checks all hosts of a workload to see whether it is already running";
 const CONSTRAINT: &str =
-    "constraint<|s> {} <was|were> left out, because <it names|they name> no resource of the new file";
+    "constraint<|s> {} <was|were> left out, because <it names|they name> no resource in the new file";
 const UNKNOWN: &str = "{} <was|were> left out, because Palisade has no equivalent";
 
 pub(super) fn report(cib: &Cib<'_>, messages: &mut ImportMessages) {

@@ -21,7 +21,7 @@ const WORKLOADS_MAX: usize = 255;
 /// Returns the text of the new file.
 pub(super) fn render_valid_config(draft: &mut ImportedConfig<'_>, messages: &mut ImportMessages) -> String {
     for index in WORKLOADS_MAX..draft.workloads.len() {
-        let reason = "a cluster has at most 255 workloads. To correct this, make a second cluster, or join several workloads with `parts`";
+        let reason = "a cluster has at most 255 workloads. To correct this, create a second cluster, or combine several workloads with `parts`";
         draft.disable_table(TableKind::Workload(index), reason, messages);
     }
     loop {

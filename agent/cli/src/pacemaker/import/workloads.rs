@@ -16,18 +16,18 @@ use super::resource_units::{MAX_PARTS, ResourceMapping, SourceConstraints, Workl
 use super::toml_format::sanitize_name;
 use super::values::{SCORE_INFINITY, is_false, is_true, parse_score};
 
-const STOPPED: &str = "workload<|s> {} <is|are> commented out, because Pacemaker has stopped <it|them> (target-role=Stopped), and Palisade would start <it|them>. To start <it|them>, remove the # before the lines";
-const UNMANAGED: &str = "workload<|s> {} <is|are> commented out, because <it is|they are> unmanaged in Pacemaker (is-managed=false), and Palisade would start <it|them>. To start <it|them>, remove the # before the lines";
-const MAINTENANCE: &str = "workload<|s> {} <is|are> commented out, because <it is|they are> in maintenance in Pacemaker (maintenance=true), and Palisade would start <it|them>. To start <it|them>, remove the # before the lines";
+const STOPPED: &str = "workload<|s> {} <is|are> commented out, because Pacemaker has stopped <it|them> (target-role=Stopped), and Palisade would start <it|them>. To start <it|them>, uncomment the lines";
+const UNMANAGED: &str = "workload<|s> {} <is|are> commented out, because <it is|they are> unmanaged in Pacemaker (is-managed=false), and Palisade would start <it|them>. To start <it|them>, uncomment the lines";
+const MAINTENANCE: &str = "workload<|s> {} <is|are> commented out, because <it is|they are> in maintenance in Pacemaker (maintenance=true), and Palisade would start <it|them>. To start <it|them>, uncomment the lines";
 const TOO_MANY_PARTS: &str = "workload<|s> {} <is|are> commented out, because a workload has at most 16 parts. Split the parts among several workloads, or write one systemd unit for several parts";
-const NO_HOST: &str = "workload<|s> {} <is|are> commented out, because the location constraints exclude all hosts. Write <its hosts|the hosts of each> into `hosts`";
-const OPTIONAL_SEPARATION: &str = "constraint<|s> {} <was|were> left out, because <it only says|they only say> that one resource avoids the host of another. If the two must never share a host, write the same name into `anti_affinity` of both workloads";
+const NO_HOST: &str = "workload<|s> {} <is|are> commented out, because the location constraints exclude all hosts. List <its hosts|the hosts of each> in `hosts`";
+const OPTIONAL_SEPARATION: &str = "constraint<|s> {} <was|were> left out, because <it only says|they only say> that one resource avoids the host of another. If the two must never share a host, give both workloads the same `anti_affinity`";
 const SECOND_ANTI_AFFINITY: &str = "constraint<|s> {} <was|were> left out, because a workload can have only one name in `anti_affinity`. Choose different `hosts` for the workloads that must not share a host";
 const SEPARATES_OWN_PARTS: &str = "constraint<|s> {} <was|were> left out, because <it keeps|they keep> parts of one workload on different hosts";
 const DOES_NOT_WAIT: &str = "workload<|s> {} <does|do> not wait for the resources in brackets, because these were left out. Let systemd start them before palisade.service";
 const NO_MEMBER: &str = "constraint<|s> {} <was|were> left out, because <it names a node that is|they name nodes that are> not a host of the new cluster";
 const FENCE_HOST: &str =
-    "constraint<|s> {} <was|were> left out, because every host with a quorum can use all fence devices";
+    "constraint<|s> {} <was|were> left out, because every host with quorum can use all fence devices";
 
 #[derive(Debug, Default)]
 pub(super) struct ImportedWorkload {
