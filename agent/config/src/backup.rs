@@ -50,18 +50,18 @@ pub const BACKUP_READINESS_JOB: &str = "ready-for-backups";
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[[backup]]",
-    "A backup, which `palisade-jobs` makes regularly, and checks with a restore test. Each backup needs `workload`, `guests = true` or `cluster = true`, and one of the tools `restic`, `pgbackrest`, `virtnbdbackup` and `command`.",
+    "A scheduled backup, which `palisade-jobs` runs and tests. It needs `workload`, `guests = true` or `cluster = true`, and one of `restic`, `pgbackrest`, `virtnbdbackup` and `command`.",
     &[
-        Setting::required("name", "name", "\"shop\"").with_description("the backup's name in messages and commands"),
+        Setting::required("name", "name", "\"shop\"").with_description("the backup's name"),
         Setting::new("workload", "workload", "needed without `guests` or `cluster`", "\"shop\"")
-            .with_description("the backup runs on the host that runs this workload, also after the workload has moved"),
+            .with_description("the backup runs on this workload's current host"),
         Setting::new("guests", "true or false", "false", "true").with_description(
-            "with `true`, `restic` saves each protected virtual machine that has no [[backup]] of its own, also later ones. Each gets a backup with the name of its workload, and a repository of that name below `repository`. `palisade backup guests` writes such a table",
+            "`restic` saves every current and future protected VM without its own [[backup]]. Each gets a backup, and a repository below `repository`, named after its workload. `palisade backup guests` writes this table",
         ),
         Setting::new("except", "list of guests", "all guests are saved", "[\"scratch\"]")
-            .with_description("with `guests`: the virtual machines that are not saved, by their names in libvirt or those of their workloads"),
+            .with_description("with `guests`: VMs to skip, by libvirt or workload name"),
         Setting::new("cluster", "true or false", "false", "true").with_description(
-            "with `true`, each host saves its own configuration, keys and audit log with `restic`: `/etc/palisade`, `/var/lib/palisade/journal`, all key files outside of these directories, and the configuration of PostgreSQL, DRBD and virtual machines that workloads use",
+            "each host saves with `restic`: `/etc/palisade`, its audit log in `/var/lib/palisade/journal`, key files elsewhere, and the workloads' PostgreSQL, DRBD and VM configuration",
         ),
         Setting::new(
             "restic",
@@ -70,13 +70,13 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
             "{ repository = \"sftp:backup@10.0.0.9:/shop\", paths = [\"/srv/shop\"], password = { file = \"/etc/palisade/shop.pass\" } }",
         )
         .with_description(
-            "saves files or a virtual machine: `repository` as restic writes it, the `paths` to save (only with `workload`; without them, the workload's part `libvirt` is saved), the `password` that encrypts the repository, and, if a server needs a login, `environment`: a file with lines such as `AWS_SECRET_ACCESS_KEY=...`. With `append_only = true`, the server deletes old backups, and Palisade checks that it does",
+            "saves `paths` (only with `workload`; default: its `libvirt` VM) to a restic `repository`, encrypted with `password`. `environment` names a file with a server's login, such as `AWS_SECRET_ACCESS_KEY=...`. With `append_only = true`, the server deletes old backups, and Palisade checks that it does",
         ),
         Setting::new("pgbackrest", "table", "needed without another tool", "{ repository = \"/mnt/backup/shop\" }").with_description(
-            "saves the workload's part `postgres`, so that it can be restored to any second: `repository` is a directory that all hosts share, or `s3:/PATH`, `azure:/PATH` or `gcs:/PATH`. Optional: `password` to encrypt it, `environment` (a file with options such as `repo1-s3-key=...`), and `full_every` (default `7d`)",
+            "saves the `postgres` part for point-in-time recovery. `repository` is a shared directory, `s3:/PATH`, `azure:/PATH` or `gcs:/PATH`. Optional: `password` for encryption, `environment` (a file of options such as `repo1-s3-key=...`), `full_every` (default `7d`)",
         ),
         Setting::new("virtnbdbackup", "table", "needed without another tool", "{ repository = \"/mnt/backup/vm\" }").with_description(
-            "saves the disks of the workload's part `libvirt` while it runs: `repository` is a directory that all hosts share. Optional: `full_every` (default `7d`)",
+            "saves the running `libvirt` VM's disks to `repository`, a shared directory. Optional: `full_every` (default `7d`)",
         ),
         Setting::new(
             "command",
@@ -84,35 +84,35 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
             "needed without another tool",
             "{ repository = \"tape0\", paths = [\"/srv/shop\"], save = [\"/opt/tape\", \"save\"], list = [\"/opt/tape\", \"list\"], restore = [\"/opt/tape\", \"restore\"] }",
         )
-        .with_description("saves `paths` with your own programs `save`, `list` and `restore`. Optional: `delete` and `verify`. /usr/share/doc/palisade/manual/reference/backups.md describes them"),
+        .with_description("saves `paths` with your own `save`, `list` and `restore` programs. Optional: `delete`, `verify`. See /usr/share/doc/palisade/manual/reference/backups.md"),
         Setting::new("second", "table", "only one repository", "{ repository = \"/mnt/other/shop\" }").with_description(
-            "a second `repository` for the same tool, with its own `password`, `environment` and `append_only`. Without a `password`, that of the first repository counts. A restore tries both in turn",
+            "a second `repository` for the same tool, with its own `password` (default: the first's), `environment` and `append_only`. Restores try both in turn",
         ),
         Setting::new("exclude", "list of patterns", "everything is saved", "[\"/srv/shop/cache\", \"*.tmp\"]")
-            .with_description("with `restic`: the files and directories that are not saved, as its option `--exclude` takes them"),
+            .with_description("with `restic`: patterns for its `--exclude`"),
         Setting::new("bandwidth", "size", "no limit", "\"10MiB\"")
-            .with_description("with `restic`: the most bytes a second that a backup, a restore test or a check transfers. A restore has no limit"),
+            .with_description("with `restic`: bytes per second for backups, restore tests and checks. Restores are unlimited"),
         Setting::new("processes", "1 to 999", "as the tool chooses", "4")
-            .with_description("with `pgbackrest`: the number of parallel processes (`process-max`). With `restic`: the most processor cores that it uses"),
+            .with_description("`process-max` for `pgbackrest`, or the CPU core limit for `restic`"),
         Setting::new("before", "command", "no program", "[\"/usr/local/bin/shop-dump\"]")
-            .with_description("runs before each backup, for example to write a dump or to mount a snapshot. If it fails, nothing is saved"),
+            .with_description("runs before each backup, for example to dump data or mount a snapshot. If it fails, nothing is saved"),
         Setting::new("after", "command", "no program", "[\"/usr/local/bin/shop-unmount\"]")
-            .with_description("runs after each backup, also if `before` or the backup has failed, or was interrupted"),
-        Setting::new("every", "1min to 31days", "24h", "\"1h\"").with_description("how often the backup runs. With `at`, it is a number of days"),
+            .with_description("runs after each backup, even if `before` or the backup failed or was interrupted"),
+        Setting::new("every", "1min to 31days", "24h", "\"1h\"").with_description("the backup interval. Whole days with `at`"),
         Setting::new("at", "HH:MM, or a list of them", "by `every`", "\"02:00\"")
-            .with_description("the backup runs at this time of day, in the host's time zone. `prove` and `scrub` can have their own `at` and `days`"),
+            .with_description("the start time, in the host's time zone. `prove` and `scrub` can have their own `at` and `days`"),
         Setting::new("days", "list of mon, tue, wed, thu, fri, sat and sun", "every day", "[\"mon\", \"thu\"]")
-            .with_description("the days on which `at` counts"),
+            .with_description("the days when `at` applies"),
         Setting::new("timeout", "time", "24h", "\"6h\"")
-            .with_description("a backup, restore test or check that takes longer than this time is ended, and counts as failed"),
+            .with_description("a backup, restore test or check that takes longer is aborted and fails"),
         Setting::new("keep", "table", "all backups are kept", "{ last = 3, hourly = 24, daily = 30, weekly = 12, monthly = 12, yearly = 7 }")
-            .with_description("how many backups are kept: the `last` ones, and the last one of so many hours, days, weeks, months and years. All others are deleted"),
+            .with_description("retention: keeps the `last` backups, and the newest of that many hours, days, weeks, months and years. Deletes the rest"),
         Setting::new("prove", "table", "every 7 days, with up to 20GiB", "{ every = \"7d\", check = [\"/usr/local/bin/shop-check\"], space = \"20GiB\" }")
-            .with_description("the restore test: the newest backup is restored so often (`every`, or `\"never\"`) into `folder` (default `/var/lib/palisade-scratch`), where it may take so much `space`. The program `check` then asks the restored copy. Without a `check`, a virtual machine has to show a sign of life within `boot_timeout` (default `5min`)"),
+            .with_description("the restore test. At the interval `every` (or `\"never\"`), restores the newest backup into `folder` (default `/var/lib/palisade-scratch`), using at most `space`, and runs `check` on it. Without `check`, a VM must show activity within `boot_timeout` (default `5min`)"),
         Setting::new("verify", "true or false", "true", "false")
-            .with_description("whether a part of the repository is read each day, so that all of it is read within four weeks"),
+            .with_description("read part of the repository daily, covering all of it in four weeks"),
         Setting::new("scrub", "table", "the live data is not checked", "{ every = \"7d\" }")
-            .with_description("checks the live data so often: a part `postgres` by `pg_amcheck`, a part `drbd` by `drbdadm verify`, other data by your own `program`"),
+            .with_description("checks the live data regularly: `postgres` with `pg_amcheck`, `drbd` with `drbdadm verify`, other data with your `program`"),
     ],
 );
 
@@ -320,7 +320,7 @@ impl ConfigReader<'_> {
         workloads: &[Workload],
     ) -> Result<(Vec<Backup>, Option<AllGuestsBackup>), ConfigError> {
         if let Some(excess) = raw.get(BACKUPS_MAX) {
-            let message = format!("the file has more than {BACKUPS_MAX} tables [[backup]]");
+            let message = format!("the file has more than {BACKUPS_MAX} [[backup]] tables");
             let help = "save all virtual machines with one table that has `guests = true`, and several paths of a workload with one table";
             return Err(self.error(excess.span(), message, help));
         }
@@ -338,7 +338,7 @@ impl ConfigReader<'_> {
                 name.clone(),
                 raw.name.span(),
                 &subject,
-                "write another name",
+                "choose another name",
             )?;
             let backup = self.read_backup(name, raw, workloads)?;
 
@@ -433,7 +433,7 @@ impl ConfigReader<'_> {
                 let message = format!(
                     "backup `{name}` needs exactly one of `workload`, `guests = true` and `cluster = true`"
                 );
-                let help = "write `workload` with the name of a workload to save its data, `guests = true` to save all virtual machines, or `cluster = true` to save the hosts' configuration";
+                let help = "set `workload` to the name of a workload to save its data, `guests = true` to save all virtual machines, or `cluster = true` to save the hosts' configuration";
                 return Err(self.error(raw.name.span(), message, help));
             }
         };
@@ -441,7 +441,7 @@ impl ConfigReader<'_> {
             && !raw.guests
         {
             let message = format!("backup `{name}` has `except` without `guests = true`");
-            let help = "remove `except`. To leave files out, write `exclude`";
+            let help = "remove `except`. To skip files, use `exclude`";
             return Err(self.error(except.span(), message, help));
         }
         Ok(workload)
@@ -500,10 +500,10 @@ impl ConfigReader<'_> {
             && let Some(path) = tool.paths().iter().find(|path| folder.starts_with(path))
         {
             let message = format!(
-                "the folder for restore tests is inside of `{}`, which the backup saves",
+                "the directory for restore tests is inside `{}`, which the backup saves",
                 path.display()
             );
-            return Err(self.error(text.span(), message, "write a folder apart from the live data"));
+            return Err(self.error(text.span(), message, "choose a directory outside the live data"));
         }
         Ok(Some(RestoreTest {
             schedule: self.read_schedule(

@@ -64,24 +64,24 @@ pub(crate) const BROKER: Setting =
     Setting::required("broker", "mqtt:// or mqtts:// address", "\"mqtts://broker.lan\"")
         .with_description("the MQTT broker");
 pub(crate) const CA: Setting = Setting::new("ca", "path", "needed with mqtts://", "\"/etc/palisade/ca.pem\"")
-    .with_description("PEM file of the CA that signed the broker's certificate");
+    .with_description("PEM file of the broker's CA");
 pub(crate) const CERTIFICATE: Setting =
     Setting::new("certificate", "path", "none", "\"/etc/palisade/a.pem\"")
-        .with_description("PEM file of this host's certificate, if the broker requires one");
+        .with_description("this host's PEM certificate, if the broker requires one");
 pub(crate) const KEY: Setting = Setting::new("key", "secret", "none", "{ file = \"/etc/palisade/a.key\" }")
-    .with_description("the private key that belongs to `certificate`");
+    .with_description("the private key for `certificate`");
 pub(crate) const USERNAME: Setting =
-    Setting::new("username", "text", "none", "\"palisade\"").with_description("the user name for the broker");
+    Setting::new("username", "text", "none", "\"palisade\"").with_description("the broker user name");
 pub(crate) const PASSWORD: Setting =
     Setting::new("password", "secret", "none", "{ file = \"/etc/palisade/mqtt.pass\" }")
-        .with_description("the password for the broker");
+        .with_description("the broker password");
 
 impl ConfigReader<'_> {
     pub(crate) fn read_broker(&self, text: &SpannedText, tls: &RawTls<'_>) -> Result<Broker, ConfigError> {
         if text.get_ref().contains('@') {
             // SAFE-6: the error must not quote the line, which may contain a password.
             let message = "the address of a broker cannot contain a user name or a password";
-            let help = "write username = \"NAME\" and password = { file = \"/path\" } in lines of their own. Also change the password, because others may have read it";
+            let help = "write username = \"NAME\" and password = { file = \"/path\" } on separate lines. Also change the password, because others may have read it";
             return Err(self.error(text.span(), message, help).without_excerpt());
         }
         let Some(BrokerUrl { uses_tls, host, port }) = parse_broker_url(text.get_ref()) else {

@@ -42,30 +42,30 @@ pub(crate) const DEFAULT_POWER_DOWN_TIMEOUT: Duration = Duration::secs(120);
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
         "[cluster]",
-        "Settings for the whole cluster.",
+        "Cluster-wide settings.",
         &[
             Setting::required("name", "1 to 32 of a-z, 0-9 and -", "\"edge-a\"")
                 .with_description("the cluster's name, also in MQTT topics"),
             Setting::new("profile", "default, fast or wan", "default", "\"fast\"")
-                .with_description("which default values the settings in [timing] have. Use `fast` only with a low-latency network and broker, and `wan` for two sites with a round trip of up to 200 ms"),
+                .with_description("selects the [timing] defaults. `fast` needs a low-latency network and broker. `wan` suits two sites with a round trip up to 200 ms"),
             Setting::new("on_quorum_loss", "stop or keep", "stop or keep", "\"keep\"").with_description(
-                "what a host without quorum does with its workloads after `grace`: stop kills the workloads, and keep lets them run. The default is keep if the file has `fence_delay`, no [watchdog], and no device that isolates. [watchdog] cannot be used with keep",
+                "whether a host without quorum kills its workloads after `grace` (stop) or leaves them running (keep). keep is the default with `fence_delay`, no [watchdog] and no isolating device. [watchdog] requires stop",
             ),
             Setting::new("direct_cable", "true or false", "false", "true").with_description(
-                "write `true` if two hosts are connected by a cable without a switch. `palisade confirm` then also works while the link is down",
+                "two hosts are cabled directly, without a switch. `palisade confirm` then works even while the link is down",
             ),
             Setting::new("preferred_site", "site", "none", "\"north\"")
-                .with_description("the site that goes on if only the link between the two sites breaks, unless only the other site has an in-sync replica of a workload"),
+                .with_description("the site that continues if only the inter-site link fails, unless only the other site has an in-sync replica of a workload"),
             Setting::new("power_down_within", "time", "2min", "\"5min\"").with_description(
-                "how long the workloads may take to stop when a UPS runs out. The rest is then killed, and the host shuts down. Make it shorter than the battery lasts from `upsmon`'s order on",
+                "how long workloads may take to stop when a UPS runs low. The rest are killed, and the host shuts down. Keep it below the battery time left at `upsmon`'s shutdown command",
             ),
             Setting::new("push_by", "ssh or agents", "ssh", "\"agents\"").with_description(
-                "with `agents`, a host accepts the files of `palisade push` from the agents of the other hosts. A person with the cluster key can then run any program as root on every host",
+                "with `agents`, hosts accept `palisade push` files from other agents. Anyone with the cluster key can then run any program as root on every host",
             ),
             Setting::new("web_url", "URL", "none", "\"https://ha.example.org:9754\"")
-                .with_description("where people open the cluster's page. Each notification links to it"),
+                .with_description("the web UI's address, linked in each notification"),
             Setting::new("revision", "0 to 4294967295", "0", "3").with_description(
-                "`palisade push` raises it when it goes on without a host that is off. That host cannot join before it has the same revision",
+                "raised when `palisade push` skips a host that is off. That host needs the same revision to join",
             ),
             keys_setting("[ { id = 1, file = \"/etc/palisade/cluster.key\" } ]"),
         ],

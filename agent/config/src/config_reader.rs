@@ -225,7 +225,7 @@ impl ConfigReader<'_> {
         let written = text.get_ref();
         if !written.starts_with('/') || written.contains('\0') {
             let message = format!("`{}` is not an absolute path", printable(written));
-            return Err(self.error(text.span(), message, "write the whole path, beginning with a slash"));
+            return Err(self.error(text.span(), message, "write the full path, beginning with a slash"));
         }
         Ok(PathBuf::from(written))
     }
@@ -234,9 +234,9 @@ impl ConfigReader<'_> {
     pub(crate) fn read_program_path(&self, text: &SpannedText) -> Result<PathBuf, ConfigError> {
         let path = self.read_absolute_path(text)?;
         if let Some(program) = program_before_arguments(text.get_ref()) {
-            let message = format!("the program {program} and its arguments are written as one text");
+            let message = format!("the program {program} and its arguments are written as one string");
             let help = format!(
-                "write a list with the program and each of its arguments as a text of its own, such as [\"{program}\", \"start\"]. If the name of the \
+                "write a list with the program and each of its arguments as a separate string, such as [\"{program}\", \"start\"]. If the name of the \
                  program contains a space, rename the program"
             );
             // SAFE-6: an argument may be a secret.
@@ -257,7 +257,7 @@ impl ConfigReader<'_> {
             return Err(self.error(
                 raw.span(),
                 message,
-                format!("write a program and its arguments in at most {MAX_COMMAND_WORDS} words, or write the command into a script"),
+                format!("write a program and its arguments in at most {MAX_COMMAND_WORDS} words, or put the command in a script"),
             ));
         }
         if let Some(word) = words.iter().find(|word| word.get_ref().contains('\0')) {
@@ -296,7 +296,7 @@ fn invalid_choice_hint(written: &str, subject: &str, names: &[&str]) -> String {
     if subject == "day"
         && let Some(days @ [_, _, ..]) = range
     {
-        return format!("write each day as a text of its own: {}", days.join(", "));
+        return format!("write each day as a separate string: {}", days.join(", "));
     }
 
     let similar = closest_names(written, names.iter().copied());
@@ -313,7 +313,7 @@ fn invalid_choice_hint(written: &str, subject: &str, names: &[&str]) -> String {
 fn unknown_name_hint(written: &str, subject: &str, known: &[&str]) -> String {
     let words: Vec<&str> = written.split([',', ';', ' ']).filter(|word| !word.is_empty()).collect();
     if words.len() > 1 && words.iter().all(|word| known.contains(word)) {
-        return format!("write each {subject} as a text of its own: \"{}\"", words.join("\", \""));
+        return format!("write each {subject} as a separate string: \"{}\"", words.join("\", \""));
     }
 
     let similar = closest_names(written, known.iter().copied());

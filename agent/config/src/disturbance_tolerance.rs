@@ -32,22 +32,22 @@ pub struct ToleratedOutages {
 impl fmt::Display for ToleratedOutages {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.has_second_links {
-            f.write_str("the loss of one link for any time, ")?;
+            f.write_str("the loss of one link indefinitely, ")?;
         }
-        let cut_off = if self.has_second_links { "a host without links" } else { "a pulled cable" };
-        write!(f, "{cut_off} for {}, and a silent network for ", self.one_host_cut_off)?;
-        self.all_hosts_cut_off.map_or_else(|| "any time".to_owned(), |time| time.to_string()).fmt(f)?;
+        write!(f, "an unreachable host for {}, and a total network outage ", self.one_host_cut_off)?;
+        match self.all_hosts_cut_off {
+            Some(time) => write!(f, "for {time}")?,
+            None => f.write_str("of any length")?,
+        }
         if self.watchdog_proof_delay.0 > 0 && !self.has_second_links {
             let delay = self.watchdog_proof_delay;
             write!(
                 f,
-                ". A second link on each host would bear the loss of one for any time, and with `independent_links = true` make a failover by the watchdog {delay} faster"
+                ". With a second link on each host, one link could fail indefinitely, and `independent_links = true` would make failover by watchdog {delay} faster"
             )?;
         }
         if self.assumes_independent_links {
-            f.write_str(
-                ". If one switch carries all links, write `independent_links = false` into [timing]",
-            )?;
+            f.write_str(". If one switch carries all links, set `independent_links = false` in [timing]")?;
         }
         Ok(())
     }
@@ -65,9 +65,9 @@ pub struct RecoveryTimes {
 
 impl fmt::Display for RecoveryTimes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "within {}, plus the time that its fence device needs", self.with_power_fence)?;
+        write!(f, "within {}, plus the time that its fence device takes", self.with_power_fence)?;
         if let Some(time) = self.with_watchdog_proof {
-            write!(f, ". If that device fails too, within {time} by its watchdog")?;
+            write!(f, ". If that device fails too, within {time} through its watchdog")?;
         }
         Ok(())
     }
@@ -149,15 +149,15 @@ impl Cluster {
     pub fn tolerance_advice(&self) -> Option<String> {
         if self.assumes_independent_links {
             return Some(format!(
-                "The timing assumes that no switch carries all links of a host. If one does, as with two VLANs, its restart kills the workloads after {}. \
-                 With `independent_links = false` in [timing], they keep running for {} longer, and a failover by the watchdog takes that much longer. \
-                 With `independent_links = true`, the timing stays as it is. Write one of the two when all hosts run 0.6.0 or later, and run `palisade push`",
+                "The timing assumes that no single switch carries all links of a host. If one does, as with two VLANs, a reboot of that switch kills the workloads after {}. \
+                 With `independent_links = false` in [timing], they keep running for {} longer, and failover by watchdog takes that much longer. \
+                 With `independent_links = true`, the timing stays as it is. Once all hosts run 0.6.0 or later, set one of the two, then run `palisade push`",
                 self.timing.quorum_loss_grace,
                 self.timing.fence_delay_after_outage()
             ));
         }
         if self.timing.fence_delay.0 == 0 && self.hosts.len() > 1 {
-            let advice = "To bear a loose cable and the restart of a switch, write fence_delay = \"10s\" and independent_links = false into [timing], remove `grace` and `on_quorum_loss` if the file has them, and run `palisade push`";
+            let advice = "To tolerate a loose cable or a switch reboot, set fence_delay = \"10s\" and independent_links = false in [timing], remove `grace` and `on_quorum_loss` if the file has them, and run `palisade push`";
             return Some(advice.to_owned());
         }
         None

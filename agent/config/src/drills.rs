@@ -28,21 +28,21 @@ const SCHEDULABLE_KINDS: [(&str, DrillKind); 4] = [
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[drills]",
-    "When drills may cause a fault on purpose, and their schedule.",
+    "When drills may run, and their schedule.",
     &[
         Setting::new("hours", "HH:MM-HH:MM", "at any time", "\"02:00-04:00\"")
-            .with_description("a drill begins only between these times of day, in the host's time zone"),
+            .with_description("when drills may start, in the host's time zone"),
         Setting::new("days", "list of mon, tue, wed, thu, fri, sat and sun", "every day", "[\"tue\", \"wed\"]")
-            .with_description("a drill begins only in the `hours` that begin on these days"),
-        Setting::new("every", "1min to 3650days", "no schedule", "\"30d\"").with_description("a drill begins by itself so often. It needs `hours`"),
+            .with_description("the days on which those `hours` start"),
+        Setting::new("every", "1min to 3650days", "no schedule", "\"30d\"").with_description("the interval of automatic drills. Needs `hours`"),
         Setting::new("kinds", "list of host, link, workload and site", "[\"host\"]", "[\"host\", \"workload\"]")
-            .with_description("the faults of the schedule, which takes each host, workload or site in turn"),
+            .with_description("the scheduled faults, applied to each host, workload or site in turn"),
         Setting::new("announce", "time, or never", "24h", "\"48h\"")
-            .with_description("a drill of the schedule is announced so long before. With `never`, it begins at a random time within the `hours`"),
+            .with_description("advance notice of scheduled drills. With `never`, they start at random within `hours`"),
         Setting::new("without_margin", "true or false", "false", "true")
-            .with_description("with `true`, a drill may take a host away although the cluster would not survive the loss of another host meanwhile"),
+            .with_description("allow a drill to take a host down even if the cluster could not survive losing another"),
         Setting::new("clients_on", "machine, as ssh takes it", "the host that leads the drill", "\"probe@monitor.example.org\"")
-            .with_description("the clients of a drill run on this machine outside the cluster. It needs the package palisade, and root on each host must log in without a password"),
+            .with_description("runs the drill's clients outside the cluster. Needs the palisade package, and passwordless login for each host's root"),
     ],
 );
 
@@ -193,7 +193,7 @@ impl ConfigReader<'_> {
         let name = text.get_ref();
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-@:".contains(&byte);
         if name.is_empty() || name.starts_with('-') || !name.bytes().all(is_allowed) {
-            let help = "write the machine as for ssh, such as \"probe@monitor.example.org\". Put options into root's ~/.ssh/config";
+            let help = "write the machine as for ssh, such as \"probe@monitor.example.org\". Put options in root's ~/.ssh/config";
             return Err(self.error(
                 text.span(),
                 format!("`{}` is not a valid machine", printable(name)),
@@ -216,7 +216,7 @@ impl ConfigReader<'_> {
         if raw.hours.is_none() {
             let help =
                 "add `hours`, such as hours = \"02:00-04:00\". For any time of day, write \"00:00-24:00\"";
-            return Err(self.error(every.span(), "a schedule of drills needs `hours`", help));
+            return Err(self.error(every.span(), "a drill schedule needs `hours`", help));
         }
         let kinds = raw
             .kinds

@@ -214,7 +214,7 @@ impl<'a> ConfigEditor<'a> {
                 let prefix =
                     self.text.get(self.line_start(key.span().start)..key.span().start).unwrap_or_default();
                 let next_line = self.line_end(name.span().end);
-                let comment = "# A host that has missed a change has a lower one, and cannot join.";
+                let comment = "# A host that has missed a change has a lower revision, and cannot join.";
                 (next_line..next_line, format!("{prefix}revision = {revision} {comment}\n"))
             }
             (None, None) => return,

@@ -16,27 +16,27 @@ const MIN_STORAGE_TIMEOUT: Duration = Duration::secs(20);
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
         "[fencing]",
-        "Limits of automatic fencing.",
+        "Limits on automatic fencing.",
         &[
             Setting::new("mode", "enforce or shadow", "enforce", "\"shadow\"")
-                .with_description("in shadow mode, fences are only recorded, and no host is switched off"),
+                .with_description("shadow only records fences, and powers nothing off"),
             Setting::new("budget", "1 to 31", "half of the hosts", "2")
-                .with_description("how many automatic fences may begin within `budget_window`"),
+                .with_description("the maximum automatic fences per `budget_window`"),
             Setting::new("budget_window", "time", "10min", "\"10min\"")
-                .with_description("the period for which `budget` limits the number of fences"),
+                .with_description("the period for `budget`"),
             Setting::new("after_off", "on or off", "on", "\"off\"")
-                .with_description("whether a fenced host is powered on again"),
+                .with_description("power a fenced host on again"),
             Setting::new("after_power_failure", "on or off", "off", "\"on\"")
-                .with_description("whether hosts that are off because of a power failure are powered on when the power is back"),
+                .with_description("power hosts on again after a power failure"),
             Setting::new("power_from", "cluster or site", "cluster", "\"site\"").with_description(
-                "which hosts can reach the BMCs and other power switches of a host. With site, only hosts of the same site use them",
+                "which hosts can reach and use a host's BMCs and power switches: all, or only its site's",
             ),
             Setting::new("quarantine_after", "0 to 4", "3", "0")
-                .with_description("a host that is fenced this many times within `quarantine_window` stays off until you run `palisade unfence`. 0 disables this limit"),
+                .with_description("a host fenced this often within `quarantine_window` stays off until `palisade unfence`. 0 means no limit"),
             Setting::new("quarantine_window", "time", "1h", "\"1h\"")
-                .with_description("the period in which fences are counted for `quarantine_after`"),
+                .with_description("the period for `quarantine_after`"),
             Setting::new("storage_timeout", "time", "3min", "\"5min\"")
-                .with_description("how long a virtual machine may be without its disks, while another host can read them, before it fails over. If the storage hangs, the failover needs a fence of the host. At least 20s, or never"),
+                .with_description("a VM fails over after this long without its disks, if another host can read them. Hung storage requires fencing the host. At least 20s, or never"),
         ],
     );
 

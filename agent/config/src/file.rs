@@ -339,7 +339,7 @@ impl<'t> ConfigReader<'t> {
             None => contradiction.to_string(),
         });
         let message = contradictions.first().map(ToString::to_string).unwrap_or_default();
-        let help = "change one of the two time-outs in each condition that this message lists";
+        let help = "change one of the two timeouts in each condition that this message lists";
         let mut error = self.error_without_span(message, help);
         error.0.excerpt = contradictions.first().and_then(location_of);
         error.0.notes = notes.collect();

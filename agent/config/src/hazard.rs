@@ -58,7 +58,7 @@ impl ConfigReader<'_> {
     ) -> Vec<ConfigHazard> {
         let hazard = |TimingRisk { contradiction, consequence }| {
             let mut error = self.contradiction_error(vec![contradiction], settings);
-            error.0.help = format!("change one of the time-outs in this condition. Otherwise, {consequence}");
+            error.0.help = format!("change one of the timeouts in this condition. Otherwise, {consequence}");
             ConfigHazard::non_blocking(error)
         };
         risks.into_iter().map(hazard).collect()
@@ -117,7 +117,7 @@ impl ConfigReader<'_> {
                 device.name
             );
             let help = format!(
-                "write fences = \"{owner}\", or write the UUID of host `{fenced}`. Otherwise, a fence of host `{fenced}` powers off host `{owner}`"
+                "write fences = \"{owner}\", or write the UUID of host `{fenced}`. Otherwise, fencing host `{fenced}` powers off host `{owner}`"
             );
             hazards.push(ConfigHazard {
                 error: self.error(span, message, &help),
@@ -161,7 +161,7 @@ impl ConfigReader<'_> {
             let (_, second) = valid_parts.filter(|(kind, _)| kind.is_replicated()).nth(1)?;
             let message =
                 format!("workload `{}` has more than one part that replicates data", workload.name.get_ref());
-            let help = "make a workload of each of these parts. For several disks, write one DRBD resource with a `volume` for each disk";
+            let help = "give each of these parts its own workload. For several disks, write one DRBD resource with a `volume` for each disk";
             Some(ConfigHazard {
                 error: self.error(second.span, message, help),
                 blocked_workloads: vec![workload.id()],

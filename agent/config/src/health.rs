@@ -12,32 +12,32 @@ use crate::setting::{Setting, SettingsTable};
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[health]",
-    "Defaults of all probes, by their level, and the checks of each host's hardware.",
+    "Probe defaults by level, and hardware checks.",
     &[
-        Setting::new("after", "1 to 100", "3", "3").with_description("how many failures in a row make a probe fail"),
+        Setting::new("after", "1 to 100", "3", "3").with_description("consecutive failures before a probe fails"),
         Setting::new("back", "1 to 100", "3", "3")
-            .with_description("how many successful checks in a row make a failed probe healthy again"),
+            .with_description("consecutive successes before a probe recovers"),
         Setting::new("l1", "time", "10s", "\"10s\"")
-            .with_description("how often the probes of level 1 run, which check whether processes are running"),
+            .with_description("the interval for level 1: processes"),
         Setting::new("l2", "time", "30s", "\"30s\"")
-            .with_description("how often the probes of level 2 run, which check whether services and storages work"),
+            .with_description("the interval for level 2: services and storages"),
         Setting::new("l3", "time", "1min", "\"1min\"")
-            .with_description("how often the probes of level 3 run, which check whether memory and disks have room"),
+            .with_description("the interval for level 3: free memory and disk space"),
         Setting::new("l4", "time", "5min", "\"5min\"")
-            .with_description("how often the probes of level 4 run, which check the cluster as a whole"),
+            .with_description("the interval for level 4: the whole cluster"),
         Setting::new("on_l1", "report, drain or fence", "report", "\"drain\"")
-            .with_description("what happens when a probe of level 1 fails, such as `process` or `unit`"),
+            .with_description("the action for level 1, such as `process` or `unit`"),
         Setting::new("on_l2", "report, drain or fence", "drain", "\"report\"")
-            .with_description("what happens when a probe of level 2 fails, such as `http` or `storage`"),
+            .with_description("the action for level 2, such as `http` or `storage`"),
         Setting::new("on_l3", "report, drain or fence", "report", "\"drain\"")
-            .with_description("what happens when a probe of level 3 fails, such as `capacity`"),
+            .with_description("the action for level 3, such as `capacity`"),
         Setting::new("on_l4", "report, drain or fence", "report", "\"drain\"")
-            .with_description("what happens when a probe of level 4 fails, such as `clock`"),
+            .with_description("the action for level 4, such as `clock`"),
         Setting::new("on_failing_hardware", "report or drain", "report", "\"drain\"").with_description(
-            "with `drain`, workloads move to healthier hosts when a host is about to fail, such as by uncorrectable memory errors. `palisade init` writes `drain`",
+            "`drain`, which `palisade init` writes, moves workloads to healthier hosts on signs such as uncorrectable memory errors",
         ),
         Setting::new("remote_bmc", "true or false", "true", "false")
-            .with_description("whether a host without /dev/ipmi0 reads its sensors through its fence device"),
+            .with_description("without /dev/ipmi0, read the sensors through the host's fence device"),
     ],
 );
 

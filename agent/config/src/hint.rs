@@ -31,7 +31,7 @@ const FOREIGN_KEYS: [(&str, &[&str], &str); 19] = [
         &["wait", "sleep", "pause"],
         "write { run = [\"/bin/sleep\", \"60\"] }, or `ask` to wait for an operator",
     ),
-    ("undrain", &["host"], "write `to` in a step `move`, or `on` in a step `run`"),
+    ("undrain", &["host"], "write `to` in a `move` step, or `on` in a `run` step"),
     ("webhook", &["every", "interval"], "write `repeat`"),
     ("webhook", &["to", "recipient", "recipients", "address"], "write `mail`"),
     ("restic", &["hours", "time", "start"], "write `at` for a time of day, such as at = \"02:00\""),

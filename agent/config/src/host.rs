@@ -21,21 +21,21 @@ const MEMORY_MAX: u64 = 64 << 40;
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
         "[[host]]",
-        "One table for each host of the cluster.",
+        "One table per host.",
         &[
             Setting::required("id", "0 to 31", "0")
-                .with_description("a permanent number: a replacement machine uses the same number, and no other host may ever use it"),
-            Setting::required("name", "name", "\"a\"").with_description("the host's name in messages and commands"),
+                .with_description("permanent. A replacement machine keeps it, and no other host may ever use it"),
+            Setting::required("name", "name", "\"a\"").with_description("the host's name"),
             Setting::required("machine", "UUID", "\"4c4c4544-0051-3510-8052-b4c04f4d3130\"")
-                .with_description("the output of `cat /sys/class/dmi/id/product_uuid` on the host"),
+                .with_description("the host's `/sys/class/dmi/id/product_uuid`"),
             Setting::required("links", "1 to 4 addresses with ports", "[\"10.0.0.1:7411\"]")
-                .with_description("the addresses of the host's agent, for UDP and TCP. Use two addresses, on separate networks"),
+                .with_description("the agent's UDP and TCP addresses. Use two, on separate networks"),
             Setting::new("replication_address", "IP address", "none", "\"10.1.0.1\"")
-                .with_description("the host's address in a separate network for live migrations, and for the disks that `palisade guest add NAME --copy` copies from then on"),
+                .with_description("an address on a separate network, for live migration and for disks replicated by later runs of `palisade guest add NAME --copy`"),
             Setting::new("memory", "size", "not counted", "\"64GiB\"")
-                .with_description("the memory that the host has for workloads"),
+                .with_description("memory available for workloads"),
             Setting::new("site", "name", "none", "\"north\"").with_description(
-                "where the host stands, in a cluster with two sites. Write it for all hosts or for none. `palisade push` changes it while the workloads run",
+                "the host's site, of two. Set it for all hosts or none. `palisade push` changes it without downtime",
             ),
         ],
     );
@@ -115,12 +115,12 @@ impl ConfigReader<'_> {
 
     fn read_host(&self, raw: &RawHost, seen: &mut SeenHostValues) -> Result<Host, ConfigError> {
         let id: u8 = self.read_number(&raw.id, 0..=31, "host id")?;
-        let help = "write another id for the newer host, since the older one must keep its id";
+        let help = "choose another id for the newer host, since the older one must keep its id";
         self.check_unique(&mut seen.ids, id, raw.id.span(), &format!("host id {id}"), help)?;
 
         let name = self.read_safe_name(&raw.name, "host")?;
         let subject = format!("host name `{name}`");
-        self.check_unique(&mut seen.names, name.clone(), raw.name.span(), &subject, "write another name")?;
+        self.check_unique(&mut seen.names, name.clone(), raw.name.span(), &subject, "choose another name")?;
 
         let machine_id = self.read_machine_id(&raw.machine)?;
         let subject = format!("machine UUID {machine_id}");
@@ -152,7 +152,7 @@ impl ConfigReader<'_> {
         let mut addresses = Vec::new();
         for link in raw.get_ref() {
             let address = self.read_address(link, "link address")?;
-            let help = "write another address or port";
+            let help = "choose another address or port";
             self.check_unique(seen, address, link.span(), &format!("link {address}"), help)?;
             addresses.push(address);
         }
@@ -175,7 +175,7 @@ impl ConfigReader<'_> {
                 .filter(|(_, link)| is_loopback_link(link))
             {
                 let message = format!("the other hosts cannot reach host `{}` at {link}", host.name);
-                let help = "write the address that the host has in the network of the cluster, which `ip address` shows on the host";
+                let help = "write the address that the host has on the cluster network. To find it, run `ip address` on the host";
                 self.defer_error(self.error(text.span(), message, help));
             }
         }

@@ -52,7 +52,7 @@ impl Cluster {
         let mut kinds = self.drills.schedule.iter().flat_map(|schedule| &schedule.kinds);
         if self.sites.is_empty() && kinds.any(|kind| matches!(kind, DrillKind::Site | DrillKind::SiteCut)) {
             warnings.push(
-                "no drill of a site can run, because no host has a `site`. Remove it from `kinds`".to_owned(),
+                "site drills cannot run, because no host has a `site`. Remove it from `kinds`".to_owned(),
             );
         }
         warnings
@@ -87,7 +87,7 @@ impl Cluster {
             let workload = self.workload_named(name)?;
             let host = self.host_named(target)?;
             if !workload.hosts.contains(&host.id) {
-                return Some(format!("`{target}` is not among the `hosts` of `{name}`. Write another host"));
+                return Some(format!("`{target}` is not among the `hosts` of `{name}`. Choose another host"));
             }
         }
         if let PlanStep::RunProgram(program) = step {
@@ -186,7 +186,7 @@ fn exclude_problem(backup: &Backup) -> Option<String> {
                 paths.iter().find(|path| path.ancestors().any(|directory| directory.ends_with(prefix)))
         {
             return Some(format!(
-                "`exclude` has `{pattern}`, which leaves out all of {}. Write what is not to be saved",
+                "`exclude` has `{pattern}`, which excludes all of {}. List only the files to skip",
                 path.display()
             ));
         }
@@ -205,7 +205,7 @@ fn repository_overlap_problem(backup: &Backup) -> Option<String> {
         return None;
     }
     Some(
-        "both repositories are in one place, so one loss takes both. Write another place into `second`"
+        "both repositories are in the same location, so they could be lost together. Choose another location for `second`"
             .to_owned(),
     )
 }
@@ -214,9 +214,9 @@ fn channel_problem(channel: &NotifyChannel) -> Option<String> {
     let problem = match &channel.transport {
         NotifyTransport::Command(words) => return shell_operator_problem(words),
         NotifyTransport::Mail(mail) => match mail.relay.as_ref()?.url.split_once("://")? {
-            ("smtp", server) if server.ends_with(":465") => "port 465 begins with TLS. Write smtps://",
+            ("smtp", server) if server.ends_with(":465") => "port 465 uses implicit TLS. Use smtps://",
             ("smtps", server) if server.ends_with(":587") || server.ends_with(":25") => {
-                "this port begins without TLS. Write smtp://"
+                "this port does not use implicit TLS. Use smtp://"
             }
             _ => return None,
         },
@@ -224,9 +224,9 @@ fn channel_problem(channel: &NotifyChannel) -> Option<String> {
             let has_field = webhook.template.iter().any(|piece| matches!(piece, TemplatePiece::Field(_)));
             let is_pagerduty = webhook.known_format() == Some(WebhookFormat::PagerDuty);
             if !webhook.template.is_empty() && !has_field {
-                "its `template` has no field, so all messages are the same. Write a field such as {{text}}"
+                "its `template` has no field, so all messages are the same. Add a field such as {{text}}"
             } else if is_pagerduty && webhook.routing_key.is_none() {
-                "PagerDuty takes no message without the integration key. Add routing_key = { file = \"/path\" }"
+                "PagerDuty rejects messages without the integration key. Add routing_key = { file = \"/path\" }"
             } else {
                 return None;
             }
@@ -285,11 +285,11 @@ mod tests {
                 "systemd = 'w.service'; [drills]; every = '13w'; hours = '02:00-04:00'; kinds = [@]",
                 "'site'",
                 "'host'",
-                "no drill of a site",
+                "site drills cannot run",
             ),
             (&excluding, "'*'", "'*.tmp'", "all of /srv/w"),
             (&excluding, "'/srv/w/**'", "'/srv/w/cache/**'", "all of /srv/w"),
-            (&second, "'local:/mnt/b/more'", "'/mnt/b2'", "one place"),
+            (&second, "'local:/mnt/b/more'", "'/mnt/b2'", "the same location"),
             (&hook, "'>'", "'--to'", "no shell"),
             (&relay, "'smtp://h:465'", "'smtps://h:465'", "smtps://"),
             (&template, "'\"${text}\"'", "'\"{{text}}\"'", "no field"),

@@ -92,7 +92,7 @@ impl Cluster {
             let has_power_device = self.devices_of(host.id).any(|device| device.effect == FenceEffect::Power);
             if !has_power_device {
                 return Some(format!(
-                    "no fence device frees workload `{name}` if host `{}` fails, so it stays stopped until an operator runs `palisade confirm`. {advice}",
+                    "no fence device lets workload `{name}` fail over if host `{}` fails, so it stays stopped until an operator runs `palisade confirm`. {advice}",
                     host.name
                 ));
             }
@@ -128,17 +128,16 @@ impl IsolationObstacle<'_> {
                 "An isolated host can still write to its replica. Add a device that switches the host's power, or a [watchdog]"
             }
             Self::ClientsReachHost => {
-                "The isolated host could still answer at the workload's address. Add a device of kind \"switch\", or a [watchdog]"
+                "The isolated host could still answer at the workload's virtual IP. Add a device of kind \"switch\", or a [watchdog]"
             }
             Self::ProofNotAccepted(FenceEffect::Network) => {
-                "If the workload reaches all shared data over the network, write proofs = [\"network_cut\"]. Otherwise add a [watchdog]"
+                "If the workload reaches all shared data over the network, set proofs = [\"network_cut\"]. Otherwise add a [watchdog]"
             }
             Self::ProofNotAccepted(FenceEffect::Storage) if workload.required_storages.is_empty() => {
                 "The workload has no `storage`. Name the storage that holds its data, or add a [watchdog]"
             }
             Self::ProofNotAccepted(FenceEffect::Storage) if workload.has_address() => {
-                "The isolated host could still answer at the workload's address. To fail over at that risk, write proofs = [\"storage_revoked\"] \
-                 when all hosts run 0.6.0 or later. Otherwise add a [watchdog]"
+                "The isolated host could still answer at the workload's virtual IP. To fail over at that risk, set proofs = [\"storage_revoked\"] once all hosts run 0.6.0 or later. Otherwise add a [watchdog]"
             }
             Self::ProofNotAccepted(FenceEffect::Storage) => {
                 "Add storage_revoked to the workload's `proofs`, or add a [watchdog]"

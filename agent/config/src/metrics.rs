@@ -10,9 +10,9 @@ use crate::setting::{Setting, SettingsTable};
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[metrics]",
-    "Metrics for Prometheus, over HTTP.",
+    "Prometheus metrics over HTTP.",
     &[Setting::required("listen", "address with port", "\"0.0.0.0:9753\"")
-        .with_description("the address on which each agent serves metrics")],
+        .with_description("where each agent serves metrics")],
 );
 
 #[derive(Deserialize)]

@@ -27,36 +27,36 @@ const DEFAULT_PING_INTERVAL: Duration = Duration::secs(60);
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[[notify]]",
-    "A channel for notifications. Each channel needs exactly one of `mail`, `webhook`, `command` and `ping`.",
+    "A notification channel. It needs exactly one of `mail`, `webhook`, `command` and `ping`.",
     &[
-        Setting::required("name", "name", "\"night\"").with_description("the channel's name in messages and commands"),
-        Setting::new("mail", "list of mail addresses", "needed without another way", "[\"ops@example.org\"]")
-            .with_description("sends a mail to these addresses by the host's `sendmail`, or by `smtp`"),
-        Setting::new("from", "mail address", "chosen by `sendmail`", "\"palisade@example.org\"").with_description("the sender of the mail. `smtp` needs it"),
+        Setting::required("name", "name", "\"night\"").with_description("the channel's name"),
+        Setting::new("mail", "list of mail addresses", "needed without another method", "[\"ops@example.org\"]")
+            .with_description("recipients, mailed through the host's `sendmail` or `smtp`"),
+        Setting::new("from", "mail address", "chosen by `sendmail`", "\"palisade@example.org\"").with_description("the sender. Required with `smtp`"),
         Setting::new("smtp", "smtp:// or smtps:// address", "none", "\"smtp://mail.example.org:587\"")
-            .with_description("the relay that takes the mail. smtp:// needs STARTTLS if there is a `username` or a `ca`, and is not encrypted otherwise"),
-        Setting::new("username", "text", "none", "\"palisade\"").with_description("the login at the relay"),
+            .with_description("the mail relay. smtp:// requires STARTTLS with `username` or `ca`, and is otherwise unencrypted"),
+        Setting::new("username", "text", "none", "\"palisade\"").with_description("the relay login"),
         Setting::new("password", "secret", "needed with username", "{ file = \"/etc/palisade/smtp.pass\" }").with_description("its password"),
-        Setting::new("webhook", "table", "needed without another way", "{ url = \"https://chat.example.org/hooks/ops\" }")
-            .with_description("posts to this `url` by `curl`. If the URL contains a secret, write it into a file, and name the `file` or the `credential` instead"),
+        Setting::new("webhook", "table", "needed without another method", "{ url = \"https://chat.example.org/hooks/ops\" }")
+            .with_description("posts to `url` with `curl`. If the URL contains a secret, use `file` or `credential` instead"),
         Setting::new("format", "json, slack, discord, teams, telegram, ntfy, pagerduty or alertmanager", "by the URL, or else json", "\"slack\"")
             .with_description("the service behind the webhook"),
         Setting::new("routing_key", "secret", "needed for pagerduty", "{ file = \"/etc/palisade/pagerduty.key\" }")
-            .with_description("the integration key of the service in PagerDuty"),
+            .with_description("the PagerDuty service's integration key"),
         Setting::new("template", "text", "none", "\"{{subject}}\"")
-            .with_description("the body of the request, instead of a `format`. It can contain {{id}}, {{cluster}}, {{state}}, {{event}}, {{subject}} and {{text}}"),
+            .with_description("the request body, instead of `format`. Fields: {{id}}, {{cluster}}, {{state}}, {{event}}, {{subject}} and {{text}}"),
         Setting::new("headers", "table", "none", "{ Authorization = { file = \"/etc/palisade/chat.token\" } }")
-            .with_description("more headers of the request. Each value is a text or a secret"),
-        Setting::new("proxy", "URL", "none", "\"http://proxy.lan:3128\"").with_description("the proxy for a webhook or a ping"),
-        Setting::new("ca", "path", "those of the system", "\"/etc/palisade/ca.pem\"").with_description("the certificates by which the server or the relay is known"),
-        Setting::new("ping", "table", "needed without another way", "{ url = \"https://monitor.example.org/ping/shop\" }")
-            .with_description("gets this URL regularly while no incident with one of the `events` is open, so that a server elsewhere notices a dead cluster"),
-        Setting::new("command", "command", "needed without another way", "[\"/usr/local/bin/send-sms\"]")
-            .with_description("runs this program, with the message as JSON on its standard input"),
+            .with_description("extra request headers, each a string or a secret"),
+        Setting::new("proxy", "URL", "none", "\"http://proxy.lan:3128\"").with_description("the proxy for webhooks and pings"),
+        Setting::new("ca", "path", "those of the system", "\"/etc/palisade/ca.pem\"").with_description("trusted certificates for the server or relay"),
+        Setting::new("ping", "table", "needed without another method", "{ url = \"https://monitor.example.org/ping/shop\" }")
+            .with_description("dead man's switch: requests this URL regularly while no incident matching `events` is open"),
+        Setting::new("command", "command", "needed without another method", "[\"/usr/local/bin/send-sms\"]")
+            .with_description("receives the message as JSON on standard input"),
         Setting::new("events", "list of down, lost, alarm, drill and plan", "all, or down for a ping", "[\"down\", \"lost\"]")
-            .with_description("which events are sent to this channel"),
+            .with_description("the events to send"),
         Setting::new("repeat", "time, or never", "15min, or 1min for a ping", "\"1h\"")
-            .with_description("an incident that is not over is sent again after this time, until an operator acknowledges it"),
+            .with_description("resend an open incident at this interval until it is acknowledged"),
     ],
 );
 
@@ -182,8 +182,8 @@ impl ConfigReader<'_> {
         raw: &[Spanned<RawChannel>],
     ) -> Result<Vec<NotifyChannel>, ConfigError> {
         if let Some(excess) = raw.get(CHANNELS_MAX) {
-            let message = format!("the file has more than {CHANNELS_MAX} channels for notifications");
-            return Err(self.error(excess.span(), message, "write several recipients into one `mail`"));
+            let message = format!("the file has more than {CHANNELS_MAX} notification channels");
+            return Err(self.error(excess.span(), message, "list several recipients in one `mail`"));
         }
         let mut names = SeenValues::new();
         raw.iter().map(|raw| self.read_channel(raw.get_ref(), &mut names)).collect()
@@ -196,7 +196,7 @@ impl ConfigReader<'_> {
     ) -> Result<NotifyChannel, ConfigError> {
         let name = self.read_safe_name(&raw.name, "channel")?;
         let subject = format!("channel `{name}`");
-        self.check_unique(seen_names, name.clone(), raw.name.span(), &subject, "write another name")?;
+        self.check_unique(seen_names, name.clone(), raw.name.span(), &subject, "choose another name")?;
 
         let is_ping = raw.ping.is_some();
         let events = match &raw.events {
@@ -257,7 +257,7 @@ impl ConfigReader<'_> {
                     "channel `{}` needs exactly one of `mail`, `webhook`, `command` and `ping`",
                     raw.name.get_ref()
                 );
-                Err(self.error(raw.name.span(), message, "write one [[notify]] for each way"))
+                Err(self.error(raw.name.span(), message, "write one [[notify]] for each method"))
             }
         }
     }
@@ -292,7 +292,7 @@ mod tests {
             ("HOOK; format = 'telegram'", "chat_id"),
             ("HOOK; template = '{{txet}}'", "`txet`"),
             ("HOOK; template = '{\"a\": {{text}}}'", "not valid JSON"),
-            ("HOOK; headers = { 'X Y' = 'z' }", "name of a header"),
+            ("HOOK; headers = { 'X Y' = 'z' }", "not a valid header name"),
             ("HOOK; headers = { X = \"s3cret\\nY: z\" }", "one line"),
             ("HOOK; headers = { Authorization = 'Bearer s3cret' }", "file"),
             ("HOOK; proxy = 'http://me:s3cret@proxy'", "login"),

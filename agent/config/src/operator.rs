@@ -20,10 +20,9 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[[operator]]",
     "A person who can sign commands and confirmations.",
     &[
-        Setting::required("name", "name", "\"anna\"")
-            .with_description("the operator's name in the audit log"),
+        Setting::required("name", "name", "\"anna\"").with_description("the name in the audit log"),
         Setting::required("key", "line of a .pub file", "\"ssh-ed25519 AAAA... anna@desk\"")
-            .with_description("the operator's Ed25519 public key"),
+            .with_description("an Ed25519 public key"),
     ],
 );
 
@@ -68,7 +67,7 @@ impl ConfigReader<'_> {
         let mut operators = Vec::with_capacity(raw.len());
         for raw in raw.iter().map(Spanned::get_ref) {
             let name = self.read_safe_name(&raw.name, "operator")?;
-            let help = "write another name";
+            let help = "choose another name";
             self.check_unique(
                 &mut names,
                 name.clone(),
@@ -78,7 +77,7 @@ impl ConfigReader<'_> {
             )?;
             let key = parse_public_key(raw.key.get_ref()).ok_or_else(|| {
                 let help = "copy the line from the .pub file that `ssh-keygen -t ed25519` has created";
-                self.error(raw.key.span(), "the key is not a valid Ed25519 public key of OpenSSH", help)
+                self.error(raw.key.span(), "the key is not a valid OpenSSH Ed25519 public key", help)
             })?;
             let help = "write the operator's own key";
             self.check_unique(&mut keys, key, raw.key.span(), "this key", help)?;

@@ -182,7 +182,7 @@ orders! {
         access: OrderAccess::Root,
         warning: Some(
             "You state that host `{}` is off: you have seen that it has no power, and it cannot get any.\n\
-             Its workloads then start elsewhere, unless a power device reports `on`. If the host still runs, this destroys data.",
+             Its workloads then start elsewhere, unless a power device reports `on`. If the host is still running, this destroys data.",
         ),
         ..defaults(OrderSubject::Host(|host, OrderArguments { reason, ordered_by, .. }| {
             OrderRequest::ConfirmDead { host, reason, ordered_by, statement: Ok(None) }
@@ -297,7 +297,7 @@ orders! {
         name: "drill-host",
         path: "/v1/drill/host",
         journal_template: "drill the loss of host {}",
-        warning: Some("This drill silences host `{}`, and the cluster powers it off and on again. Its workloads are killed, and start elsewhere."),
+        warning: Some("This drill makes host `{}` unreachable, and the cluster powers it off and on again. Its workloads are killed, and start elsewhere."),
         ..defaults(OrderSubject::ForJobsService(SubjectKind::Host))
     }
     /// Drop the heartbeats on each link of a host in turn, as a drill.
@@ -481,7 +481,7 @@ orders! {
         path: "/v1/notify/mute",
         journal_template: "mute the notifications",
         has_duration: true,
-        warning: Some("No notification is sent for this time, not even about an outage."),
+        warning: Some("No notifications are sent during this time, not even about an outage."),
         ..defaults(OrderSubject::ForJobsService(SubjectKind::Nothing))
     }
     /// Send notifications again.

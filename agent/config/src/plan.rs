@@ -35,12 +35,12 @@ pub const CHECK_PLANS_JOB: &str = "check-plans";
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[[plan]]",
-    "A list of steps that `palisade plan run` carries out, also if a host is lost meanwhile.",
+    "Steps that `palisade plan run` executes, even if a host fails meanwhile.",
     &[
-        Setting::required("name", "name", "\"new-index\"").with_description("the plan's name. A plan with the name of a shipped plan replaces that one"),
+        Setting::required("name", "name", "\"new-index\"").with_description("the plan's name. Replaces a built-in plan of that name"),
         Setting::new("about", "text", "none", "\"Rebuilds the search index of the shop\"").with_description("what the plan is for"),
         Setting::required("steps", "list of tables", "[ { stop = \"shop\" }, { run = [\"/usr/local/bin/reindex\"] }, { start = \"shop\" } ]").with_description(
-            "each step has one of `stop`, `start`, `move`, `drain`, `undrain`, `backup`, `prove`, `restore`, `run`, `ask` and `notify`. /usr/share/doc/palisade/manual/reference/plans.md describes them",
+            "each step has one of `stop`, `start`, `move`, `drain`, `undrain`, `backup`, `prove`, `restore`, `run`, `ask` and `notify`. See /usr/share/doc/palisade/manual/reference/plans.md",
         ),
     ],
 );
@@ -109,7 +109,7 @@ impl ConfigReader<'_> {
         for raw in raw.iter().map(Spanned::get_ref) {
             let name = self.read_safe_name(&raw.name, "plan")?;
             let subject = format!("plan `{name}`");
-            self.check_unique(&mut names, name.clone(), raw.name.span(), &subject, "write another name")?;
+            self.check_unique(&mut names, name.clone(), raw.name.span(), &subject, "choose another name")?;
 
             let steps = raw.steps.get_ref();
             if !(1..=STEPS_MAX).contains(&steps.len()) {

@@ -13,7 +13,7 @@ impl Cluster {
         let mut losses = Vec::new();
         if (self.fencing.mode, new.fencing.mode) == (FencingMode::Enforce, FencingMode::Shadow) {
             losses.push(
-                "shadow mode begins: lost hosts are not fenced, and their workloads stay stopped. To end shadow mode, run `palisade enforce`"
+                "shadow mode begins: failed hosts are not fenced, and their workloads stay stopped. To end shadow mode, run `palisade enforce`"
                     .to_owned(),
             );
         }
@@ -21,14 +21,14 @@ impl Cluster {
         let after = new.tolerated_host_failures();
         if after < before {
             losses.push(format!(
-                "the hosts lose their quorum if more than {after} of them fail at the same time. Before this change, {before} could fail. To prevent this, add a host or a [witness]"
+                "the hosts lose quorum if more than {after} of them fail at the same time. Before this change, {before} could fail. To prevent this, add a host or a [witness]"
             ));
         }
         let has_watchdog_proof =
             |cluster: &Self| cluster.watchdog.as_ref().is_some_and(|watchdog| watchdog.runs_while_frozen);
         if has_watchdog_proof(self) && !has_watchdog_proof(new) {
             losses.push(
-                "the watchdogs no longer prove that a host is off. If a host loses its power together with its BMC, its workloads wait for `palisade confirm`"
+                "the watchdogs no longer prove that a host is off. If a host loses power together with its BMC, its workloads wait for `palisade confirm`"
                     .to_owned(),
             );
         }
@@ -44,7 +44,7 @@ impl Cluster {
             || self.timing.quorum_loss_grace > new.timing.quorum_loss_grace;
         if new.assumes_independent_links && tolerated_longer_outage {
             losses.push(format!(
-                "with a watchdog and two links on each host, an outage of all links kills the workloads after {}. If one switch carries all links, write `independent_links = false` into [timing]",
+                "with a watchdog and two links on each host, an outage of all links kills the workloads after {}. If one switch carries all links, set `independent_links = false` in [timing]",
                 new.timing.quorum_loss_grace
             ));
         }
@@ -66,7 +66,7 @@ impl Cluster {
             return None;
         }
         Some(format!(
-            "{0} can no longer be fenced. If it is lost, its workloads stay stopped. To prevent this, add a [[device]] for {0}",
+            "{0} can no longer be fenced. If it fails, its workloads stay stopped. To prevent this, add a [[device]] for {0}",
             host.name
         ))
     }

@@ -13,12 +13,12 @@ const TYPICAL_AGE: Duration = Duration::secs(365 * 24 * 3600);
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[reminders]",
-    "An alarm for keys and passwords whose file has not changed for too long.",
+    "Raises an alarm when a key or password file has not changed for too long.",
     &[
         Setting::new("keys", "1min to 3650days", "no reminder", "\"365d\"")
-            .with_description("how old the keys of the cluster and the witness may become"),
+            .with_description("the maximum age of cluster and witness keys"),
         Setting::new("passwords", "1min to 3650days", "no reminder", "\"180d\"")
-            .with_description("how old all other secrets may become, such as the passwords of BMCs"),
+            .with_description("the maximum age of other secrets, such as BMC passwords"),
     ],
 );
 

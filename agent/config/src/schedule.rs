@@ -156,7 +156,7 @@ impl ConfigReader<'_> {
     fn read_times_of_day(&self, at: &Spanned<RawTimes>) -> Result<Vec<u16>, ConfigError> {
         let RawTimes(times) = at.get_ref();
         if !(1..=TIMES_MAX).contains(&times.len()) {
-            let help = format!("write 1 to {TIMES_MAX} times, or write `every` in place of `at`");
+            let help = format!("write 1 to {TIMES_MAX} times, or write `every` instead of `at`");
             return Err(self.error(at.span(), format!("`at` has {} times", times.len()), help));
         }
         let mut minutes = Vec::new();

@@ -122,7 +122,7 @@ impl ConfigReader<'_> {
                 })
             }
             DeValue::Table(_) => {
-                let help = format!("write `{header}`, also if there is only one");
+                let help = format!("write `{header}`, even if there is only one");
                 Some(self.error(value.span(), format!("`[{name}]` needs two pairs of brackets"), help))
             }
             DeValue::Array(list) if list.iter().any(|entry| matches!(entry.get_ref(), DeValue::Table(_))) => {
@@ -145,7 +145,7 @@ impl ConfigReader<'_> {
     }
 
     fn not_a_table_error(&self, span: Range<usize>, name: &str, header: &str) -> ConfigError {
-        let help = format!("write `{header}` in a line of its own, and the settings below it");
+        let help = format!("write `{header}` on a line of its own, and the settings below it");
         self.error(span, format!("`{name}` is not a table"), help)
     }
 

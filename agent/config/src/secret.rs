@@ -61,7 +61,7 @@ pub(crate) struct RawSecret {
 /// Describes the setting `keys`, which `[cluster]` and `[witness]` both have.
 pub(crate) const fn keys_setting(example: &'static str) -> Setting {
     Setting::required("keys", "list of keys", example).with_description(
-        "keys for the encrypted messages. The first key encrypts, and all keys decrypt. To change the key, add the new key at the end on every host, then move the new key to the first place",
+        "message encryption keys. The first encrypts, and all decrypt. To rotate, append the new key on every host, then move it first",
     )
 }
 
@@ -75,7 +75,7 @@ impl ConfigReader<'_> {
         let mut keys = Vec::with_capacity(raw.len());
         for raw in raw {
             let id: u8 = self.read_number(&raw.id, 0..=255, "key id")?;
-            let help = "write another id for the new key";
+            let help = "choose another id for the new key";
             self.check_unique(&mut ids, id, raw.id.span(), &format!("key id {id}"), help)?;
             let secret = self.read_secret_ref(raw.id.span(), raw.file.as_ref(), raw.credential.as_ref())?;
             keys.push(KeyRef { id, secret });
@@ -96,7 +96,7 @@ impl ConfigReader<'_> {
         match (file, credential) {
             // SAFE-6: the text may be the secret itself, so these errors do not repeat it.
             (Some(file), None) => self.read_absolute_path(file).map(SecretRef::File).map_err(|_| {
-                let help = "write the secret into a file that belongs to root and has mode 0600, and write the whole path of this file, beginning with a slash";
+                let help = "put the secret in a file that belongs to root and has mode 0600, and write the full path of this file, beginning with a slash";
                 self.error(file.span(), "`file` is not an absolute path", help).without_excerpt()
             }),
             // The name becomes part of a path, so it must not contain a slash.

@@ -11,7 +11,7 @@ use crate::setting::{Setting, SettingsTable};
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[orders]",
-    "With this table, the agents accept signed commands from the broker of [telemetry].",
+    "Makes the agents accept signed commands from the [telemetry] broker.",
     &[Setting::new("two_operators", "list of commands", "none", "[\"fence\"]")
         .with_description("commands that two operators must sign")],
 );

@@ -230,7 +230,7 @@ impl Cluster {
             return None;
         }
         Some(format!(
-            "`max_loss` counts until the hosts of a lost site are confirmed off, which takes their watchdogs {} s. Make it longer than that",
+            "`max_loss` must cover the time until the hosts of a failed site are confirmed off, which takes their watchdogs {} s. Make it longer than that",
             time_to_proof.div_ceil(1000)
         ))
     }
@@ -273,7 +273,7 @@ impl ConfigReader<'_> {
             return Err(self.error(first.span(), message, help));
         }
         if raw.witness.is_none() {
-            let help = "add a [witness] at a third place. Without it, no site can tell whether the other site is lost or only the link";
+            let help = "add a [witness] at a third location. Without it, a site cannot tell whether the other site or only the link has failed";
             return Err(self.error(first.span(), "a cluster with two sites needs a witness", help));
         }
         names.sort_unstable();
@@ -446,7 +446,7 @@ parts = [
             ("preferred_site = \"north\"", "preferred_site = \"nroth\"", "`nroth`"),
             ("24\", site = \"south\"", "24\", site = \"west\"", "`west`"),
             ("\"15/main\" }", "\"15/main\", site = \"north\" }", "must be replicated to each of its hosts"),
-            ("  { postgres = \"15/main\" },\n", "", "no part `postgres`"),
+            ("  { postgres = \"15/main\" },\n", "", "no `postgres` part"),
             ("replication =", "other_site = \"auto\"\nreplication =", "set `max_loss`"),
             ("\"async\"", "\"lazy\"", "sync"),
         ] {

@@ -20,12 +20,10 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[[storage]]",
     "Storage that workloads need.",
     &[
-        Setting::required("name", "name", "\"images\"")
-            .with_description("the storage's name in workloads and devices"),
-        Setting::required("path", "path", "\"/srv/images\"")
-            .with_description("where the storage is mounted on each host"),
+        Setting::required("name", "name", "\"images\"").with_description("the storage's name"),
+        Setting::required("path", "path", "\"/srv/images\"").with_description("the mount point on each host"),
         Setting::new("luns", "list", "none", "[\"naa.6001405123456789\"]")
-            .with_description("the logical units of the storage, for devices of kind \"scsi\""),
+            .with_description("its logical units, for \"scsi\" devices"),
     ],
 );
 
@@ -66,7 +64,7 @@ impl ConfigReader<'_> {
         let mut storages = Vec::with_capacity(raw.len());
         for raw in raw.iter().map(Spanned::get_ref) {
             let name = self.read_safe_name(&raw.name, "storage")?;
-            let help = "write another name";
+            let help = "choose another name";
             self.check_unique(&mut names, name.clone(), raw.name.span(), &format!("storage `{name}`"), help)?;
             let mut luns: Vec<String> = Vec::with_capacity(raw.luns.len());
             if let Some(lun) = raw.luns.get(LUNS_MAX) {

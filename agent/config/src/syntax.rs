@@ -61,7 +61,7 @@ impl ConfigReader<'_> {
             );
         }
         if key.is_empty() {
-            let help = "write the name of each table in brackets, such as [cluster], and below it one setting in each line, such as name = \"edge-a\"";
+            let help = "write the name of each table in brackets, such as [cluster], and below it one setting per line, such as name = \"edge-a\"";
             return ("this line is not valid TOML".to_owned(), help.to_owned());
         }
         if known_setting.is_none() && !code.contains('=') {
@@ -76,7 +76,7 @@ impl ConfigReader<'_> {
         let count = |char| raw.matches(char).count();
         let message = if let Some(space) = space {
             format!(
-                "the line has a special space (U+{:04X}), which looks like an ordinary one",
+                "the line has a Unicode space (U+{:04X}) that looks like an ordinary one",
                 u32::from(space)
             )
         } else if line.contains(TYPOGRAPHIC_QUOTES) {

@@ -19,11 +19,11 @@ const DEFAULT_SPOOL_BYTES: u64 = 64 * 1024 * 1024;
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[telemetry]",
-    "Events and health for central monitoring, by MQTT.",
+    "Events and health for central monitoring, over MQTT.",
     &[
         BROKER,
         Setting::new("spool", "1MiB to 4096MiB", "64MiB", "\"256MiB\"")
-            .with_description("the disk space for events while the broker is unreachable"),
+            .with_description("disk space for events while the broker is unreachable"),
         CA,
         CERTIFICATE,
         KEY,

@@ -21,41 +21,41 @@ pub(crate) type SettingSpans = BTreeMap<String, Range<usize>>;
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
         "[timing]",
-        "Time-outs. Values that contradict one another are rejected. The profiles `fast` and `wan` have their own defaults.",
+        "Timeouts. Contradictory values are rejected. The `fast` and `wan` profiles have their own defaults.",
         &[
             Setting::new("heartbeat", "time", "200ms (fast: 50ms, wan: 250ms)", "\"200ms\"")
-                .with_description("how often a host sends a heartbeat"),
+                .with_description("the heartbeat interval"),
             Setting::new("lease", "time", "1s (fast: 250ms, wan: 2s)", "\"1s\"")
-                .with_description("how long a vote counts towards a host's quorum. Change this setting only while all agents are stopped"),
+                .with_description("how long a vote counts towards quorum. Change only with all agents stopped"),
             Setting::new("suspect", "time", "1.02 times `lease`, or more with a large `drift` (fast, if neither is set: 260ms)", "\"1500ms\"")
-                .with_description("how long a host may be unreachable before it counts as lost"),
+                .with_description("how long until an unreachable host counts as lost"),
             Setting::new("fence_delay", "time", "0s (`palisade init` writes 10s)", "\"10s\"").with_description(
-                "how long a lost host may take to return before it is powered off or isolated. A host that is off fails over at once. After a time without a quorum, the delay is six times as long. This setting also changes the defaults of `grace` and `on_quorum_loss`",
+                "how long a lost host may take to return before it is powered off or isolated. Six times as long after a loss of quorum. A host that is off fails over immediately. Also changes the defaults of `grace` and `on_quorum_loss`",
             ),
             Setting::new("drift", "percentage", "1%", "\"0.5%\"").with_description(
-                "how much faster one host's clock may run than another's. Change this setting only while all agents are stopped",
+                "the maximum difference between clock rates. Change only with all agents stopped",
             ),
             Setting::new("grace", "time", "3s, plus 6 times `fence_delay`", "\"5s\"")
-                .with_description("how long a host keeps its workloads without quorum. With [watchdog] and two links on each host, the default is 3s, unless `independent_links` is false"),
+                .with_description("how long a host keeps its workloads without quorum. Defaults to 3s with [watchdog] and two links per host, unless `independent_links` is false"),
             Setting::new("independent_links", "true or false", "true (`palisade init` writes false, unless you choose true)", "false").with_description(
-                "whether the hosts stay connected when any one switch fails. Write false if their links are VLANs or ports of one switch. It matters only with `fence_delay`, [watchdog] and two links on each host, and without `grace`: true makes a failover by the watchdog faster by 6 times `fence_delay`, but an outage of all links then kills the workloads after 3s",
+                "whether the hosts stay connected when any one switch fails: false for VLANs or ports of one switch. Matters only with `fence_delay`, [watchdog], two links per host and no `grace`. true speeds up failover by watchdog by 6 times `fence_delay`, but losing all links then kills the workloads after 3s",
             ),
             Setting::new("rejoin_hold", "time", "10s", "\"10s\"")
-                .with_description("how long a host that returns must be reachable without a gap before it may join"),
+                .with_description("how long a returning host must stay reachable before joining"),
             Setting::new("join_timeout", "time", "10s", "\"10s\"")
-                .with_description("how long a host may take to join the cluster before it is fenced"),
+                .with_description("how long a host may take to join before it is fenced"),
             Setting::new("boot_wait", "time", "2s", "\"2s\"").with_description(
-                "when the whole cluster starts: how long a host may be unreachable before the other hosts ask its BMC for the power state",
+                "on a cold start: the wait before querying an unreachable host's BMC for its power state",
             ),
             Setting::new("restart_hold", "time", "5s", "\"5s\"")
-                .with_description("how long an agent may take to restart before its host is fenced"),
+                .with_description("how long an agent restart may take before its host is fenced"),
             Setting::new("cold_off_wait", "time", "10min", "\"10min\"").with_description(
-                "when the whole cluster starts: how long a host must be unreachable before it may be powered off",
+                "on a cold start: the wait before an unreachable host may be powered off",
             ),
             Setting::new("order_deadline", "time", "20s", "\"30s\"")
-                .with_description("how long one fence may take, with all retries"),
+                .with_description("the timeout for one fence, including retries"),
             Setting::new("broker_round_trip", "time", "200ms (fast: 50ms, wan: 500ms)", "\"200ms\"")
-                .with_description("the expected time until the witness answers through its broker"),
+                .with_description("the witness's expected response time through its broker"),
         ],
     );
 

@@ -142,7 +142,7 @@ impl ConfigReader<'_> {
         }
         // SAFE-6: the value is probably the secret itself, so the error quotes neither it nor its line.
         let message = "a secret must not be written in the configuration file";
-        let help = "write the secret into a file that belongs to root and has mode 0600, and write { file = \"/path\" } in place of the secret. Also change the secret, because others may have read it";
+        let help = "put the secret in a file that belongs to root and has mode 0600, and write { file = \"/path\" } in place of the secret. Also change the secret, because others may have read it";
         self.error(span, message, help).without_excerpt()
     }
 

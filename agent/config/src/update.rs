@@ -14,21 +14,18 @@ const DEFAULT_BOOT_TIMEOUT: Duration = Duration::secs(1800);
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[update]",
-    "How `palisade host update` updates a host.",
+    "Settings for `palisade host update`.",
     &[
         Setting::new("program", "command", "apt or dnf", "[\"/usr/local/sbin/patch-host\"]")
-            .with_description(
-                "installs the updates, as root. It must not reboot the host, and it may run twice",
-            ),
-        Setting::new("check", "command", "none", "[\"/usr/local/sbin/test-host\"]").with_description(
-            "runs on the updated host before it gets workloads again. If it fails, the update stops",
-        ),
+            .with_description("installs the updates as root. Must not reboot, and may run twice"),
+        Setting::new("check", "command", "none", "[\"/usr/local/sbin/test-host\"]")
+            .with_description("runs on the updated host before workloads return. A failure stops the update"),
         Setting::new("reboot", "if_needed, always or never", "if_needed", "\"always\"")
             .with_description("whether an updated host reboots"),
         Setting::new("timeout", "time", "1h", "\"3h\"")
-            .with_description("how long the updates, the `check`, and the replication may take, each"),
+            .with_description("the timeout for each of the updates, `check` and replication"),
         Setting::new("boot_timeout", "time", "30min", "\"1h\"")
-            .with_description("how long a host may take to be a member again"),
+            .with_description("how long a host may take to rejoin"),
     ],
 );
 

@@ -56,7 +56,7 @@ impl ValueType {
 
     pub(crate) fn describe(self) -> &'static str {
         match self {
-            Self::Text => "a text in quotation marks",
+            Self::Text => "a string in quotation marks",
             Self::Number | Self::Other => "a whole number without quotation marks",
             Self::Flag => "true or false, without quotation marks",
             Self::List => "a list in brackets",

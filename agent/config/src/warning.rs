@@ -66,7 +66,7 @@ impl Cluster {
         for (table, broker, login) in [witness, telemetry].into_iter().flatten() {
             if broker.host.to_ascii_lowercase().trim_end_matches('.').ends_with(".local") {
                 warnings.push(format!(
-                    "the {table} broker {} cannot be found, because the agent uses only DNS, which has no .local names: write the broker's IP address",
+                    "the {table} broker {} cannot be found, because the agent uses only DNS, which does not resolve .local names: use the broker's IP address",
                     broker.host
                 ));
             }
@@ -82,7 +82,7 @@ impl Cluster {
             && let Some(name) = names.find(|name| name.contains('.'))
         {
             warnings.push(format!(
-                "the name `{name}` has a dot, which RabbitMQ takes for a slash in a topic: if the telemetry broker is RabbitMQ, monitoring and the web UI miss these reports. Choose a name without a dot"
+                "the name `{name}` has a dot, which RabbitMQ treats as a slash in a topic: if the telemetry broker is RabbitMQ, monitoring and the web UI miss these reports. Choose a name without a dot"
             ));
         }
         if let Some(witness) = &self.witness
@@ -106,7 +106,7 @@ impl Cluster {
         }
         if !self.sites.is_empty() && self.watchdog.is_none() {
             warnings.push(
-                "the cluster has two sites and no [watchdog]: if a site loses its power together with its BMCs, its workloads stay stopped until an operator runs `palisade confirm`. Add a [watchdog]"
+                "the cluster has two sites and no [watchdog]: if a site loses power together with its BMCs, its workloads stay stopped until an operator runs `palisade confirm`. Add a [watchdog]"
                     .to_owned(),
             );
         }
@@ -149,7 +149,7 @@ impl Cluster {
         warnings.extend(replication_interval_warning(workload));
         if workload.guests().any(|guest| guest.migrates_live) && !workload.can_migrate() {
             warnings.push(format!(
-                    "`migrate = true` has no effect in workload `{name}`, because a guest migrates live only if it has no other part, or only a part `drbd` before it. Each move shuts the guest down, and starts it on the other host. Remove `migrate`"
+                    "`migrate = true` has no effect in workload `{name}`, because a VM can migrate live only if the workload has no other part, or only a `drbd` part before it. Each move shuts the VM down and starts it on the other host. Remove `migrate`"
                 ));
         }
         let stays_reachable = |host: &&HostId| !self.isolation_blocks_clients(**host);
@@ -159,7 +159,7 @@ impl Cluster {
         {
             let host = &host.name;
             warnings.push(format!(
-                    "clients can reach the address of workload `{name}` on host `{host}` even while `{host}` is isolated. So other hosts start `{name}` only after `{host}` is confirmed off. To isolate `{host}` from clients too, use a device of kind \"switch\""
+                    "clients can reach the virtual IP of workload `{name}` on host `{host}` even while `{host}` is isolated. So other hosts start `{name}` only after `{host}` is confirmed off. To isolate `{host}` from clients too, use a device of kind \"switch\""
                 ));
         }
     }
@@ -234,7 +234,7 @@ fn replication_interval_warning(workload: &Workload) -> Option<String> {
     });
     let interval = intervals.max().filter(|interval| (1..=interval.0).contains(&max_loss.0))?;
     Some(format!(
-        "the data of workload `{name}` is replicated only every {}, but `max_loss` is {max_loss}. No host takes over with a replica that is older than `max_loss`. Make `max_loss` longer than `every` and the time of one transfer together",
+        "the data of workload `{name}` is replicated only every {}, but `max_loss` is {max_loss}. No host takes over with a replica that is older than `max_loss`. Make `max_loss` longer than `every` plus the time of one transfer",
         format_interval(interval)
     ))
 }

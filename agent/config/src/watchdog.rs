@@ -19,23 +19,23 @@ use crate::timing::{SettingSpans, Timing};
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
         "[watchdog]",
-        "The hardware watchdog that resets a hung host. Without this table, no watchdog is used.",
+        "The hardware watchdog that resets a hung host. Unused without this table.",
         &[
-            Setting::required("device", "path", "\"/dev/watchdog0\"").with_description("the watchdog's device"),
+            Setting::required("device", "path", "\"/dev/watchdog0\"").with_description("the watchdog device"),
             Setting::new("timeout", "whole seconds", "10s", "\"10s\"")
-                .with_description("how long the agent may hang before the watchdog resets the host"),
+                .with_description("how long the agent may hang before a reset"),
             Setting::new("device_timeout", "whole seconds", "3s", "\"3s\"").with_description(
-                "how long the whole host may freeze before the watchdog resets it. A host uses it after `palisade check watchdog` has passed there, and its workloads then recover sooner. A value above half of `timeout` switches this off",
+                "how long the whole host may freeze before a reset. Speeds up recovery once `palisade check watchdog` has passed there. Disabled if above half of `timeout`",
             ),
-            Setting::new("margin", "time", "2s", "\"2s\"").with_description("how long a reset by the watchdog takes"),
+            Setting::new("margin", "time", "2s", "\"2s\"").with_description("how long the reset takes"),
             Setting::required("runs_while_frozen", "true or false", "true").with_description(
-                "whether the watchdog keeps running while the host is frozen. Only such a watchdog can prove that an unreachable host is off",
+                "the watchdog keeps running on a frozen host. Only then can it prove that an unreachable host is off",
             ),
             Setting::new("require_test", "true or false", "false", "true").with_description(
-                "whether a host arms its watchdog only after `palisade check watchdog` has passed there. With false, an untested watchdog counts as proof too, and raises an alarm",
+                "enable a host's watchdog only after `palisade check watchdog` has passed there. With false, an untested watchdog counts as proof, and raises an alarm",
             ),
             Setting::new("never_paused", "true or false", "false", "true").with_description(
-                "whether the hosts are virtual machines that are never paused or migrated. Only on such hosts can an emulated watchdog prove that a host is off",
+                "the hosts are VMs that are never paused or migrated. Only then can an emulated watchdog prove that a host is off",
             ),
         ],
     );

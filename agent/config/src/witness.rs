@@ -11,7 +11,7 @@ use crate::setting::SettingsTable;
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[witness]",
-    "The witness, whose vote decides when the cluster splits into two equal halves. The witness needs its own keys, which `palisade keygen witness` creates.",
+    "The tie-breaker when the cluster splits into equal halves. Create its own keys with `palisade keygen witness`.",
     &[
         BROKER,
         keys_setting("[ { id = 1, file = \"/etc/palisade/witness.key\" } ]"),
@@ -56,8 +56,8 @@ impl ConfigReader<'_> {
     ) -> Result<WitnessSettings, ConfigError> {
         let keys = self.read_keys(raw.keys.span(), raw.keys.get_ref())?;
         if keys.iter().any(|key| cluster_keys.iter().any(|cluster_key| cluster_key.secret == key.secret)) {
-            let message = "the witness must not have a key of [cluster]";
-            let help = "make a key with `palisade keygen witness`, and write the path of the new key file into `keys` of [witness]";
+            let message = "the witness must not share a key with [cluster]";
+            let help = "create a key with `palisade keygen witness`, and add the path of the new key file to `keys` in [witness]";
             return Err(self.error(raw.keys.span(), message, help));
         }
         let login = self.read_login(raw.username.as_ref(), raw.password.as_ref())?;

@@ -76,11 +76,11 @@ impl Cluster {
                 .any(|workload| workload.has_guest() && has_workload_or_domain_name(workload, name))
         };
         let unknown = table.except.iter().filter(|name| !is_known(name)).map(|name| {
-            format!("`except` has `{name}`, which is not a protected guest. Correct the name, or remove it")
+            format!("`except` has `{name}`, which is not a protected VM. Correct the name, or remove it")
         });
         let unsaved = self.workloads.iter().filter(|workload| table.covers(workload, &self.backups)).map(|workload| {
             format!(
-                "workload `{}` is not saved, because it has several guests. Give each one a workload of its own, or add the workload to `except`",
+                "workload `{}` is not saved, because it has several VMs. Give each one a workload of its own, or add the workload to `except`",
                 workload.name
             )
         });
@@ -104,7 +104,7 @@ impl ConfigReader<'_> {
             let name = &workload.name;
             if let Some((_, span)) = names.iter().find(|(used_name, _)| used_name == name) {
                 let message =
-                    format!("guest `{name}` needs this name for its own backup, because of `guests = true`");
+                    format!("VM `{name}` needs this name for its own backup, because of `guests = true`");
                 let help = format!(
                     "rename workload `{name}`, or add it to `except`, and give it a [[backup]] with another name"
                 );

@@ -110,7 +110,7 @@ impl ConfigReader<'_> {
             return Err(self.error(
                 raw.repository.span(),
                 message,
-                "write another place, best on another machine",
+                "choose another location, preferably on another machine",
             ));
         }
         let password = second.password.clone().or_else(|| first.password.clone());
@@ -160,10 +160,10 @@ impl ConfigReader<'_> {
         };
         if let Some(path) = tool.paths().iter().find(contains_repository) {
             let message = format!(
-                "the repository of backup `{name}` is inside of `{}`, which the backup saves",
+                "the repository of backup `{name}` is inside `{}`, which the backup saves",
                 path.display()
             );
-            return reject(message, "write a repository on another disk, or better on another machine");
+            return reject(message, "choose a repository on another disk, or preferably on another machine");
         }
         Ok(repository)
     }
@@ -175,7 +175,7 @@ impl ConfigReader<'_> {
         let login = location.split_once("://").and_then(|(_, rest)| rest.split('/').next()?.rsplit_once('@'));
         if login.is_some_and(|(login, _)| login.contains(':')) {
             let message = "the address of the repository contains a password";
-            let help = "write the whole address as RESTIC_REPOSITORY=... into a file that `environment` names, and leave the user and the password out here. Also change the password, because others may have read it";
+            let help = "put the full address as RESTIC_REPOSITORY=... in the `environment` file, and omit the user and password here. Also change the password, because others may have read it";
             return Err(self.error(text.span(), message, help).without_excerpt());
         }
         let (prefixes, help): (&[&str], _) = match tool {
@@ -185,7 +185,7 @@ impl ConfigReader<'_> {
             ),
             BackupTool::PgBackRest { .. } => (
                 &PGBACKREST_PREFIXES,
-                "write a directory that all hosts have mounted, or \"s3:/PATH\", \"azure:/PATH\" or \"gcs:/PATH\". A repository host (`repo1-host`) is not possible, because only that host could make the backups",
+                "write a directory that all hosts have mounted, or \"s3:/PATH\", \"azure:/PATH\" or \"gcs:/PATH\". A repository host (`repo1-host`) is not supported, because only that host could run the backups",
             ),
             BackupTool::VirtNbdBackup { .. } => (&["/"], "write a directory that all hosts have mounted"),
             BackupTool::Command(_) => (&[""], "write the name by which your programs know the repository"),
@@ -194,7 +194,7 @@ impl ConfigReader<'_> {
             || location.contains(char::is_control)
             || !prefixes.iter().any(|prefix| location.starts_with(prefix))
         {
-            let message = format!("`{}` is not a valid repository of {}", printable(location), tool.name());
+            let message = format!("`{}` is not a valid repository for {}", printable(location), tool.name());
             return Err(self.error(text.span(), message, help));
         }
         Ok(location.clone())

@@ -54,7 +54,7 @@ impl ConfigReader<'_> {
             tool
         } else {
             let message =
-                "`scrub` has no `program`, and the backup has no workload with a part `postgres` or `drbd`";
+                "`scrub` has no `program`, and the backup has no workload with a `postgres` or `drbd` part";
             let help =
                 "add a program that checks the data, such as program = [\"/usr/local/sbin/scrub-tank\"]";
             return Err(self.error(raw.span(), message, help));

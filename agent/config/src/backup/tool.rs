@@ -109,7 +109,7 @@ fn first_postgres_part(workload: &Workload) -> Option<Postgres> {
 }
 
 fn missing_part_message(backup: &str, part: &str) -> String {
-    format!("backup `{backup}` needs a workload with exactly one part `{part}`")
+    format!("backup `{backup}` needs a workload with exactly one `{part}` part")
 }
 
 type SpannedList = Spanned<Vec<SpannedText>>;
@@ -173,14 +173,15 @@ impl ConfigReader<'_> {
             _ if raw.guests => {
                 let message =
                     format!("backup `{name}` has `guests = true`, so it needs `restic` without `paths`");
-                let help = "write `restic` as its only tool. For another tool, give the guest a [[backup]] of its own";
+                let help =
+                    "use `restic` as its only tool. For another tool, give the VM a [[backup]] of its own";
                 Err(self.error(raw.name.span(), message, help))
             }
             _ if workload.is_none() => {
                 let message = format!(
                     "backup `{name}` saves the keys of the cluster, so it needs `restic`, which encrypts them"
                 );
-                Err(self.error(raw.name.span(), message, "write `restic` as its only tool"))
+                Err(self.error(raw.name.span(), message, "use `restic` as its only tool"))
             }
             (None, Some(table), None, None) => self.read_pgbackrest(name, table, workload),
             (None, None, Some(table), None) => self.read_virtnbdbackup(name, table, workload),
@@ -202,7 +203,7 @@ impl ConfigReader<'_> {
     ) -> Result<(BackupTool, RawRepository), ConfigError> {
         let RawPgBackRest { repository, password, environment, full_every } = table.get_ref();
         let Some(database) = workload.and_then(first_postgres_part) else {
-            let help = "write a part such as postgres = \"15/main\" in the place of PostgreSQL's unit. `palisade replica setup` does that";
+            let help = "replace PostgreSQL's unit with a part such as postgres = \"15/main\". To do so, run `palisade replica setup`";
             return Err(self.error(table.span(), missing_part_message(name, "postgres"), help));
         };
         let full_every = self.read_long_duration_or(full_every.as_ref(), WEEK)?;
@@ -259,7 +260,7 @@ impl ConfigReader<'_> {
             }
             (None, Some(_)) => {
                 let message = format!("backup `{name}` has no `paths`");
-                let help = "add the directories of the workload to `restic`, such as paths = [\"/srv/shop\"]. Only a workload with exactly one part `libvirt` needs none";
+                let help = "add the directories of the workload to `restic`, such as paths = [\"/srv/shop\"]. Only a workload with exactly one `libvirt` part needs none";
                 return Err(self.error(table.span(), message, help));
             }
             (Some(paths), None) => {
@@ -285,7 +286,7 @@ impl ConfigReader<'_> {
             // Remove any trailing slash, as restic does in its snapshots.
             let path: PathBuf = self.read_absolute_path(text)?.components().collect();
             let subject = format!("the path `{}`", path.display());
-            self.check_unique(&mut seen, path, text.span(), &subject, "write each path once")?;
+            self.check_unique(&mut seen, path, text.span(), &subject, "list each path only once")?;
         }
         // Drop nested paths, which are saved with their parent directory.
         let paths = || seen.iter().map(|(path, _)| path);
@@ -310,7 +311,11 @@ impl ConfigReader<'_> {
         };
         if list.get_ref().len() > EXCLUDE_MAX {
             let message = format!("`exclude` has more than {EXCLUDE_MAX} patterns");
-            return Err(self.error(list.span(), message, "join some of them with a star, such as \"*.tmp\""));
+            return Err(self.error(
+                list.span(),
+                message,
+                "combine some of them with a wildcard, such as \"*.tmp\"",
+            ));
         }
         let read_pattern = |text: &SpannedText| {
             let pattern = text.get_ref();
@@ -329,8 +334,8 @@ impl ConfigReader<'_> {
             match paths.iter().find(is_excluded) {
                 Some(path) => {
                     let message =
-                        format!("`{}` would leave out all of `{}`", printable(pattern), path.display());
-                    Err(self.error(text.span(), message, "write the whole path of what is not to be saved"))
+                        format!("`{}` would exclude all of `{}`", printable(pattern), path.display());
+                    Err(self.error(text.span(), message, "write the full path of the files to exclude"))
                 }
                 None => Ok(pattern.clone()),
             }

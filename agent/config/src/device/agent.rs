@@ -78,7 +78,7 @@ impl DeviceProperties for FenceAgent {
             no_answer: "Check that the address in the device's `options` is correct",
             wrong_identity: "correct the device's `options`",
             no_permission: "check the device's `options`, and check that the fence agent supports `off`",
-            success_message: "the fence agent answers. Check yourself that its `options` select the right host:",
+            success_message: "the fence agent answers. Check by hand that its `options` select the right host:",
         }
     }
 
@@ -123,23 +123,23 @@ impl DeviceDefinition for FenceAgent {
     const NAME: &'static str = "agent";
     const SETTINGS: &'static [Setting] = &[
         Setting::required("agent", "name or path", "\"fence_apc\"")
-            .with_description("the fence agent: its name in /usr/sbin, or its path"),
+            .with_description("the fence agent's name in /usr/sbin, or its path"),
         Setting::new("options", "table", "none", "{ ip = \"10.0.0.5\", plug = 3 }")
-            .with_description("options for the fence agent, named as in `AGENT -o metadata`"),
+            .with_description("options, named as in `AGENT -o metadata`"),
         Setting::new(
             "secrets",
             "table of secrets",
             "none",
             "{ password = { file = \"/etc/palisade/pdu.pass\" } }",
         )
-        .with_description("options that are secret, such as the password"),
+        .with_description("secret options, such as the password"),
         Setting::new(
             "proof",
             "power_off, storage_revoked or network_cut",
             "power_off",
             "\"storage_revoked\"",
         )
-        .with_description("what the fence agent's action `off` does: power the host off, or block it from its storage or network"),
+        .with_description("what the agent's `off` action does: cut the host's power, storage or network"),
     ];
     /// A fence agent waits until the power is off before it exits, and its interpreter is slow to start.
     const DEADLINE: Duration = Duration::secs(9);
@@ -169,9 +169,10 @@ impl DeviceDefinition for FenceAgent {
             return None;
         }
         if pair.is_same_host {
-            return Some(
-                pair.duplicate_conflict("agent", "correct `options`, or remove one of the two equal devices"),
-            );
+            return Some(pair.duplicate_conflict(
+                "agent",
+                "correct `options`, or remove one of the two identical devices",
+            ));
         }
         pair.shared_target_conflict(
             "agent and options",
@@ -215,7 +216,7 @@ impl CheckContext<'_> {
                 printable(name.get_ref())
             );
             let help = format!(
-                "write the secret into a file, and name this file in `secrets`: {} = {{ file = \"/path\" }}",
+                "put the secret in a file, and name this file in `secrets`: {} = {{ file = \"/path\" }}",
                 printable(name.get_ref())
             );
             return Err(self.error(name.span(), message, help));
@@ -228,7 +229,7 @@ impl CheckContext<'_> {
         };
         if is_secret_option(name.get_ref(), &value) {
             let message = format!("the value of `{}` contains a password", printable(name.get_ref()));
-            let help = "write the value into a file, and name this file in `secrets`";
+            let help = "put the value in a file, and name this file in `secrets`";
             self.defer_error(self.error(name.span(), message, help).without_excerpt());
         }
         if value.chars().any(char::is_control) {

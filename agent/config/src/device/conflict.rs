@@ -49,7 +49,7 @@ fn blocked_address_conflict(
     if !is_duplicate {
         return None;
     }
-    Some(pair.duplicate_conflict("addresses", "correct `ssh`, or remove one of the two equal devices"))
+    Some(pair.duplicate_conflict("addresses", "correct `ssh`, or remove one of the two identical devices"))
 }
 
 /// Detects two devices of different kinds, such as IPMI and Redfish, that use one BMC for two hosts. The

@@ -83,12 +83,12 @@ impl DeviceDefinition for HaProxy {
     const NAME: &'static str = "haproxy";
     const SETTINGS: &'static [Setting] = &[
         Setting::required("socket", "path, or address with port", "\"10.0.0.9:9999\"")
-            .with_description("the path or address of HAProxy's runtime API. The `stats socket` line in haproxy.cfg needs `level admin`"),
+            .with_description("HAProxy's runtime API. Its `stats socket` line needs `level admin`"),
         Setting::required("backend", "text", "\"web\"").with_description("the backend in haproxy.cfg"),
         Setting::required("server", "text", "\"b\"")
-            .with_description("the name in the `server` line of the fenced host in haproxy.cfg"),
+            .with_description("the fenced host's `server` name in haproxy.cfg"),
         Setting::required("server_address", "address", "\"10.0.0.2\"")
-            .with_description("the server's address in haproxy.cfg, which identifies the server"),
+            .with_description("the address in haproxy.cfg that identifies the server"),
     ];
     const DEADLINE: Duration = Duration::secs(4);
 
@@ -121,9 +121,10 @@ impl DeviceDefinition for HaProxy {
     fn conflict_with(&self, earlier: &Self, pair: &DevicePair<'_>) -> Option<DeviceConflict> {
         if (&self.socket, &self.backend, &self.server) == (&earlier.socket, &earlier.backend, &earlier.server)
         {
-            return Some(
-                pair.duplicate_conflict("server", "correct `server`, or remove one of the two equal devices"),
-            );
+            return Some(pair.duplicate_conflict(
+                "server",
+                "correct `server`, or remove one of the two identical devices",
+            ));
         }
         if self.server_address != earlier.server_address {
             return None;
@@ -135,7 +136,7 @@ impl DeviceDefinition for HaProxy {
     fn warning(&self) -> Option<String> {
         Some(match &self.socket {
             HaProxySocket::Address(address) => format!(
-                "HAProxy's runtime API has no login over TCP, so anyone who reaches {address} controls HAProxy. Let only the hosts of the cluster reach this address"
+                "HAProxy's runtime API has no authentication over TCP, so anyone who can reach {address} controls HAProxy. Let only the hosts of the cluster reach this address"
             ),
             // With a local socket, the result of a fence depends on which host carries it out.
             HaProxySocket::Path(path) => format!(

@@ -95,11 +95,11 @@ impl DeviceDefinition for Hypervisor {
     const NAME: &'static str = "hypervisor";
     const SETTINGS: &'static [Setting] = &[
         Setting::new("qmp", "path, or address with port", "none", "\"10.0.0.9:4444\"")
-            .with_description("the QMP monitor of the virtual machine. The device needs one of the settings `qmp` and `libvirt`"),
+            .with_description("the VM's QMP monitor. Set either `qmp` or `libvirt`"),
         Setting::new("libvirt", "URI", "none", "\"qemu+ssh://palisade@10.0.0.9/system\"")
-            .with_description("the URI of the libvirt that runs the virtual machine. The device needs one of the settings `qmp` and `libvirt`"),
+            .with_description("the URI of the libvirt running the VM"),
         Setting::new("uuid", "UUID", "the host's `machine`", "\"4c4c4544-0051-3510-8052-b4c04f4d3132\"")
-            .with_description("the virtual machine's UUID, as the hypervisor reports it"),
+            .with_description("the VM's UUID, as the hypervisor reports it"),
     ];
     /// With libvirt over SSH, reading the state and switching the power take three logins.
     const DEADLINE: Duration = Duration::secs(6);
@@ -150,7 +150,7 @@ impl DeviceDefinition for Hypervisor {
     fn warning(&self) -> Option<String> {
         let HypervisorTransport::QmpAddress(address) = &self.transport else { return None };
         Some(format!(
-            "QMP has no login over TCP, so anyone who reaches {address} controls the virtual machine. Let only the hosts of the cluster reach this address"
+            "QMP has no authentication over TCP, so anyone who can reach {address} controls the virtual machine. Let only the hosts of the cluster reach this address"
         ))
     }
 }

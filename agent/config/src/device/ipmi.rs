@@ -206,25 +206,21 @@ impl DeviceDefinition for Ipmi {
     const NAME: &'static str = "ipmi";
     const SETTINGS: &'static [Setting] = &[
         Setting::required("address", "address with port", "\"10.0.0.11:623\"")
-            .with_description("where the BMC listens"),
+            .with_description("the BMC's address"),
         Setting::required("user", "text", "\"palisade\"")
-            .with_description("the user name: 1 to 16 characters"),
+            .with_description("the user name, 1 to 16 characters"),
         Setting::required("password", "secret", "{ file = \"/etc/palisade/bmc-b.pass\" }")
-            .with_description("the user's password: at most 20 bytes"),
+            .with_description("the password, at most 20 bytes"),
         Setting::new("kg", "secret", "none", "{ file = \"/etc/palisade/bmc-b.kg\" }")
-            .with_description("the BMC key Kg, if the BMC has one set: as text, or as 0x and 40 hexadecimal digits"),
-        Setting::new("cipher_suite", "17 or 3", "17", "3").with_description(
-            "the IPMI cipher suite. Write 3 (SHA-1) if the BMC does not support 17 (SHA-256)",
-        ),
+            .with_description("the BMC key Kg, if set: text, or 0x and 40 hexadecimal digits"),
+        Setting::new("cipher_suite", "17 or 3", "17", "3")
+            .with_description("use 3 (SHA-1) if the BMC lacks 17 (SHA-256)"),
         Setting::new("privilege", "operator or administrator", "operator", "\"administrator\"")
-            .with_description(
-                "the privilege to log in with. Some BMCs let only an administrator switch power",
-            ),
+            .with_description("the login privilege. Some BMCs require administrator for power control"),
         Setting::required("guid", "32 hexadecimal digits", "\"a123456789abcdefa123456789abcde1\"")
-            .with_description("the BMC's GUID from `ipmitool mc guid`, which identifies the BMC. Leave it out if you write `mac`"),
-        Setting::new("mac", "MAC address", "none", "\"3c:ec:ef:12:34:56\"").with_description(
-            "the BMC's MAC address from `ipmitool lan print`, which identifies a BMC whose GUID is blank or not unique",
-        ),
+            .with_description("identifies the BMC: see `ipmitool mc guid`. Omit it with `mac`"),
+        Setting::new("mac", "MAC address", "none", "\"3c:ec:ef:12:34:56\"")
+            .with_description("identifies a BMC whose GUID is blank or not unique: see `ipmitool lan print`"),
     ];
     const DEADLINE: Duration = Duration::secs(4);
 

@@ -86,7 +86,7 @@ impl DeviceDefinition for Lun {
         ssh::IDENTITY,
         ssh::KNOWN_HOSTS,
         Setting::required("target", "tgt or lio", "\"lio\"")
-            .with_description("the iSCSI target software: tgt (scsi-target-utils) or lio (the kernel)"),
+            .with_description("the target software: scsi-target-utils (tgt) or the kernel (lio)"),
         Setting::required("iqn", "iSCSI name", "\"iqn.2026-01.example:store\"")
             .with_description("the target's iSCSI name"),
         Setting::required("initiator", "iSCSI name", "\"iqn.2026-01.example:b\"")
@@ -136,7 +136,7 @@ impl DeviceDefinition for Lun {
         }
         let is_same_target = self.ssh.address == earlier.ssh.address && self.iqn == earlier.iqn;
         if pair.is_same_host && is_same_target {
-            let help = "correct `iqn`, or remove one of the two equal devices";
+            let help = "correct `iqn`, or remove one of the two identical devices";
             return Some(pair.duplicate_conflict("initiator", help));
         }
         None

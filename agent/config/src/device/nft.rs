@@ -89,9 +89,7 @@ impl DeviceDefinition for Nft {
     const NAME: &'static str = "nft";
     const SETTINGS: &'static [Setting] = &[
         Setting::new("on", "survivors", "the machine in `ssh` blocks the host", "\"survivors\"")
-            .with_description(
-                "with \"survivors\", all other hosts block the fenced host in their own firewalls",
-            ),
+            .with_description("all other hosts block the fenced host in their own firewalls"),
         ssh::SSH.optional(NEEDED_WITHOUT_ON),
         ssh::IDENTITY.optional(NEEDED_WITHOUT_ON),
         ssh::KNOWN_HOSTS.optional(NEEDED_WITHOUT_ON),

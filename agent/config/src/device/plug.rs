@@ -60,7 +60,7 @@ impl DeviceProperties for Plug {
         DeviceHints {
             no_answer: "Check that the address is correct and that the plug is connected to the network",
             wrong_identity: "correct the address, or `mac` if the plug was replaced",
-            no_permission: "enable the plug's local HTTP API, and write the plug's `password` into the configuration",
+            no_permission: "enable the plug's local HTTP API, and add the plug's `password` to the configuration",
             success_message: "the plug answers. MAC address:",
         }
     }
@@ -84,14 +84,14 @@ impl DeviceDefinition for Plug {
     const NAME: &'static str = "plug";
     const SETTINGS: &'static [Setting] = &[
         Setting::required("model", "shelly, shelly_gen1 or tasmota", "\"shelly\"")
-            .with_description("the type of the plug: a Shelly from the second generation on, a Shelly of the first generation, or Tasmota"),
+            .with_description("Shelly generation 2 or later, Shelly generation 1, or Tasmota"),
         Setting::required("address", "address with port", "\"10.0.0.21:80\"")
-            .with_description("where the plug listens"),
+            .with_description("the plug's address"),
         Setting::required("mac", "MAC address", "\"a8:03:2a:b6:36:ec\"")
-            .with_description("the plug's MAC address, which identifies the plug"),
+            .with_description("identifies the plug"),
         Setting::new("outlet", "1 to 8", "1", "2").with_description("the outlet, if the plug has several"),
         Setting::new("password", "secret", "none", "{ file = \"/etc/palisade/plug-b.pass\" }")
-            .with_description("the password of the plug's user `admin`"),
+            .with_description("the `admin` user's password"),
     ];
     const DEADLINE: Duration = Duration::secs(4);
 
@@ -103,7 +103,7 @@ impl DeviceDefinition for Plug {
             ("shelly_gen1", PlugModel::ShellyGen1),
             ("tasmota", PlugModel::Tasmota),
         ];
-        let help = "write the MAC address on the plug's label or in its web page";
+        let help = "write the MAC address on the plug's label or in its web interface";
         let mac = context.read_mac(context.require("mac", &raw.mac)?, help)?;
         let outlet =
             raw.outlet.as_ref().map(|outlet| context.read_number(outlet, 1..=8, "outlet")).transpose()?;
@@ -128,7 +128,7 @@ impl DeviceDefinition for Plug {
             return None;
         }
         if pair.is_same_host {
-            let help = "correct `outlet`, or remove one of the two equal devices";
+            let help = "correct `outlet`, or remove one of the two identical devices";
             return Some(pair.duplicate_conflict("outlet", help));
         }
         pair.shared_target_conflict("outlet", "outlet", "write the outlet of the fenced host")
@@ -139,6 +139,6 @@ impl DeviceDefinition for Plug {
         if self.model == PlugModel::Shelly || self.password.is_none() {
             return None;
         }
-        Some("the plug's password is sent unencrypted, so anyone who can read the traffic can switch the host off. Connect the plug to a separate network".to_owned())
+        Some("the plug's password is sent unencrypted, so anyone who can read the traffic can power the host off. Connect the plug to a separate network".to_owned())
     }
 }

@@ -14,34 +14,31 @@ use crate::setting::{Setting, SettingsTable};
 use crate::storage::Storage;
 
 /// The description of `[[device]]` in the reference of the settings.
-pub(crate) const TABLE: SettingsTable =
-    SettingsTable::new("[[device]]", "A fence device. Each kind also has its own settings, below.", SETTINGS);
+pub(crate) const TABLE: SettingsTable = SettingsTable::new(
+    "[[device]]",
+    "A fence device. Each kind adds its own settings, listed below.",
+    SETTINGS,
+);
 
 /// The settings that every device has.
 pub(crate) const SETTINGS: &[Setting] = &[
-    Setting::required("name", "name", "\"bmc-b\"")
-        .with_description("the device's name in messages and commands"),
-    Setting::required("kind", "kind of device", "\"ipmi\"")
-        .with_description("the kind of device, which decides the other settings"),
-    Setting::required("fences", "host", "\"b\"").with_description("the host that the device fences"),
-    Setting::new("level", "1 to 9", "1", "2")
-        .with_description("the order: level 2 is tried after level 1 has failed"),
+    Setting::required("name", "name", "\"bmc-b\"").with_description("the device's name"),
+    Setting::required("kind", "kind of device", "\"ipmi\"").with_description("determines the other settings"),
+    Setting::required("fences", "host", "\"b\"").with_description("the host to fence"),
+    Setting::new("level", "1 to 9", "1", "2").with_description("level 2 is tried after level 1 fails"),
     Setting::new("deadline", "time", "depends on the device's `kind`", "\"8s\"")
-        .with_description("how long the device may take to answer one command"),
+        .with_description("the timeout for one command"),
     Setting::new("power_timeout", "time", "30s for BMCs and fence agents, otherwise `deadline`", "\"60s\"")
-        .with_description(
-            "how long the device may take to power the host off. Powering it on may take three times as long",
-        ),
+        .with_description("the timeout for powering off. Powering on gets three times as long"),
     Setting::new("min_off_time", "time", "5s for plugs and PDUs, otherwise 0s", "\"10s\"").with_description(
-        "how long the device must report `off` before the host counts as off and its power returns",
+        "how long the device must report `off` before the host counts as off and power returns",
     ),
     Setting::new("retries", "1 to 10", "depends on the device's `kind`", "3")
-        .with_description("the maximum number of attempts for one command to the device"),
-    Setting::new("race", "true or false", "false", "true").with_description(
-        "use the device at once, without waiting until the devices that switch power have failed",
-    ),
+        .with_description("the maximum attempts per command"),
+    Setting::new("race", "true or false", "false", "true")
+        .with_description("act immediately, without waiting for power devices to fail"),
     Setting::new("storage", "list of storages", "none", "[\"images\"]")
-        .with_description("the storages from which the device blocks the host"),
+        .with_description("the storages to block the host from"),
 ];
 
 #[derive(Deserialize)]

@@ -50,7 +50,7 @@ impl ConfigReader<'_> {
         for raw_device in raw {
             let common = &raw_device.common;
             let name = self.read_safe_name(&common.name, "device")?;
-            let help = "write another name";
+            let help = "choose another name";
             self.check_unique(
                 &mut names,
                 name.clone(),
@@ -292,7 +292,7 @@ impl ConfigReader<'_> {
             );
             let name = &raw.common.name;
             let span = raw.common.level.as_ref().map_or_else(|| name.span(), Spanned::span);
-            let help = format!("write another `level` for device `{}` or `{}`", earlier.name, device.name);
+            let help = format!("choose another `level` for device `{}` or `{}`", earlier.name, device.name);
             return Err(self.error(span, message, help));
         }
         if earlier.effect != FenceEffect::Power && device.effect != FenceEffect::Power {

@@ -142,23 +142,24 @@ impl DeviceDefinition for Redfish {
     const NAME: &'static str = "redfish";
     const SETTINGS: &'static [Setting] = &[
         Setting::required("address", "address with port", "\"10.0.0.11:443\"")
-            .with_description("where the BMC's Redfish service listens"),
+            .with_description("the Redfish service's address"),
         Setting::required("user", "text", "\"palisade\"").with_description("the user name"),
         Setting::required("password", "secret", "{ file = \"/etc/palisade/bmc-b.pass\" }")
-            .with_description("the user's password"),
+            .with_description("the password"),
         Setting::new("auth", "session or basic", "session", "\"basic\"")
             .with_description("log in once (session) or with each request (basic)"),
         Setting::required("ca", "path", "\"/etc/palisade/bmc-ca.pem\"")
-            .with_description("PEM file with the certificate of the CA that signed the BMC's certificate, or with the BMC's own certificate"),
+            .with_description("PEM file with the BMC's certificate or its CA's"),
         Setting::new("tls_name", "name or address", "the address", "\"bmc-b.lan\"")
             .with_description("the name in the BMC's certificate"),
         Setting::new("insecure_http", "true or false", "false", "true")
-            .with_description("use plain HTTP instead of HTTPS, without `ca`. The password is sent unencrypted"),
+            .with_description("use plain HTTP, without `ca`. Sends the password unencrypted"),
         Setting::new("system", "path", "the system that has the host's UUID", "\"/redfish/v1/Systems/1\"")
-            .with_description("the path of the host's system in the Redfish service. Needed only if several systems have the same UUID"),
+            .with_description("the system's Redfish path. Needed only if systems share a UUID"),
         Setting::new("uuid", "UUID", "the host's `machine`", "\"4c4c4544-0051-3510-8052-b4c04f4d3132\"")
-            .with_description("the system's UUID, as the Redfish service reports it. If the system has none: the UUID of the service"),
-        Setting::new("serial", "text", "none", "\"HA19070097\"").with_description("the system's serial number, which then identifies it instead of a UUID"),
+            .with_description("the system's UUID in Redfish, or the service's if it has none"),
+        Setting::new("serial", "text", "none", "\"HA19070097\"")
+            .with_description("identifies the system instead of a UUID"),
     ];
     /// On some BMCs, the TLS handshake, the login, the state query and the command take several seconds in
     /// total.
@@ -226,7 +227,7 @@ impl DeviceDefinition for Redfish {
         if self.tls.is_some() {
             return None;
         }
-        Some("the BMC's password is sent over plain HTTP, so anyone who can read the traffic can switch the host off. Write `ca` instead of `insecure_http` if the BMC supports TLS".to_owned())
+        Some("the BMC's password is sent over plain HTTP, so anyone who can read the traffic can power the host off. Use `ca` instead of `insecure_http` if the BMC supports TLS".to_owned())
     }
 }
 
@@ -305,7 +306,7 @@ impl ConfigReader<'_> {
         let is_placeholder = !serial.contains(|character: char| ('1'..='9').contains(&character))
             || "01234567890".contains(serial);
         if is_placeholder || serial.len() > SERIAL_MAX || serial.contains(char::is_control) {
-            let message = format!("`{}` is not a serial number that only one system has", printable(serial));
+            let message = format!("`{}` is not a unique serial number", printable(serial));
             return Err(self.error(
                 text.span(),
                 message,

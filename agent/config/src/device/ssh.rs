@@ -22,14 +22,16 @@ const USER_MAX: usize = 32;
 const DEFAULT_PORT: u16 = 22;
 
 pub(super) const SSH: Setting = Setting::required("ssh", "USER@ADDRESS", "\"palisade@10.0.0.9\"")
-    .with_description("the SSH account and address of the machine that blocks the fenced host, such as a router or a storage server");
+    .with_description(
+        "the account and address of the machine that blocks the host, such as a router or storage server",
+    );
 pub(super) const IDENTITY: Setting = Setting::required("identity", "path", "\"/etc/palisade/id_ed25519\"")
-    .with_description("the file of the SSH private key, without a passphrase");
+    .with_description("the SSH private key, without a passphrase");
 pub(super) const KNOWN_HOSTS: Setting =
     Setting::required("known_hosts", "path", "\"/etc/palisade/known_hosts\"")
-        .with_description("the file with the host key of the host in `ssh`");
+        .with_description("the file with that machine's host key");
 pub(super) const ADDRESSES: Setting = Setting::required("addresses", "list of addresses", "[\"10.0.0.2\"]")
-    .with_description("all addresses of the fenced host and its guests that must be blocked");
+    .with_description("all addresses to block, of the host and its VMs");
 
 pub(super) const HINTS: DeviceHints = DeviceHints {
     no_answer: "Check that the address in `ssh` is correct and that sshd is running on that machine",
@@ -104,7 +106,7 @@ impl CheckContext<'_> {
         if !(1..=ADDRESSES_MAX).contains(&list.get_ref().len()) {
             let message = format!("`addresses` has {} entries", list.get_ref().len());
             let help = format!(
-                "write 1 to {ADDRESSES_MAX} addresses: all addresses of the fenced host and its guests that must be blocked"
+                "write 1 to {ADDRESSES_MAX} addresses: all addresses of the fenced host and its VMs that must be blocked"
             );
             return Err(self.error(list.span(), message, help));
         }

@@ -146,33 +146,32 @@ impl DeviceDefinition for Switch {
     const NAME: &'static str = "switch";
     const SETTINGS: &'static [Setting] = &[
         Setting::required("address", "address with port", "\"10.0.0.3:161\"")
-            .with_description("where the switch's SNMP agent listens"),
+            .with_description("the switch's SNMP address"),
         Setting::required("port", "ifName or ifIndex", "\"Gi1/0/12\"")
-            .with_description("the switch port to which the host is connected"),
+            .with_description("the host's switch port"),
         Setting::new("alias", "text", "the host's name", "\"b\"")
-            .with_description("the port's description (ifAlias) on the switch, which identifies the port"),
+            .with_description("the description (ifAlias) that identifies the port"),
         Setting::new("community", "secret", "none", "{ file = \"/etc/palisade/switch.community\" }")
-            .with_description("the SNMPv2c community with write access. Write either `community` or `user`"),
-        Setting::new("user", "text", "none", "\"palisade\"")
-            .with_description("the SNMPv3 user. Write either `user` or `community`"),
+            .with_description("the SNMPv2c write community. Set either `community` or `user`"),
+        Setting::new("user", "text", "none", "\"palisade\"").with_description("the SNMPv3 user"),
         Setting::new("auth_protocol", "sha256 or sha1", "sha256", "\"sha1\"")
-            .with_description("the authentication protocol of the SNMPv3 user"),
+            .with_description("the SNMPv3 authentication protocol"),
         Setting::new(
             "auth_password",
             "secret",
             "needed with `user`",
             "{ file = \"/etc/palisade/switch.auth\" }",
         )
-        .with_description("the authentication password of the SNMPv3 user"),
+        .with_description("the SNMPv3 authentication password"),
         Setting::new("priv_protocol", "aes128", "aes128", "\"aes128\"")
-            .with_description("the privacy protocol of the SNMPv3 user"),
+            .with_description("the SNMPv3 privacy protocol"),
         Setting::new(
             "priv_password",
             "secret",
             "needed with `user`",
             "{ file = \"/etc/palisade/switch.priv\" }",
         )
-        .with_description("the privacy password of the SNMPv3 user"),
+        .with_description("the SNMPv3 privacy password"),
     ];
     /// Some switches report a port's new status only after a few seconds, and an unanswered request is sent
     /// up to four times.
@@ -210,7 +209,7 @@ impl DeviceDefinition for Switch {
     fn conflict_with(&self, earlier: &Self, pair: &DevicePair<'_>) -> Option<DeviceConflict> {
         if (self.address, &self.port) == (earlier.address, &earlier.port) {
             return Some(
-                pair.duplicate_conflict("port", "correct `port`, or remove one of the two equal devices"),
+                pair.duplicate_conflict("port", "correct `port`, or remove one of the two identical devices"),
             );
         }
         if self.alias != earlier.alias {
@@ -223,7 +222,7 @@ impl DeviceDefinition for Switch {
     fn warning(&self) -> Option<String> {
         let SnmpLogin::Community(_) = self.login else { return None };
         Some(
-            "SNMPv2c is not encrypted, so anyone who can read the traffic can switch ports. Write `user` if the switch supports \
+            "SNMPv2c is not encrypted, so anyone who can read the traffic can switch ports. Use `user` if the switch supports \
              SNMPv3"
                 .to_owned(),
         )
@@ -242,11 +241,11 @@ impl CheckContext<'_> {
             (Some(community), None) => match snmpv3_setting_spans.into_iter().flatten().next() {
                 None => Ok(SnmpLogin::Community(self.read_secret(community)?)),
                 Some(span) => {
-                    let message = "a setting for SNMPv3 cannot be used with `community` (SNMPv2c)";
+                    let message = "an SNMPv3 setting cannot be used with `community` (SNMPv2c)";
                     Err(self.error(
                         span,
                         message,
-                        "remove the setting for SNMPv3, or write `user` instead of `community`",
+                        "remove the SNMPv3 setting, or use `user` instead of `community`",
                     ))
                 }
             },

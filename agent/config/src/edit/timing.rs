@@ -20,7 +20,7 @@ impl ConfigEditor<'_> {
             let end = self.line_end(delay.span().end);
             let ends_line = self.text.get(..end).is_some_and(|before| before.ends_with('\n'));
             let line_break = if ends_line { "" } else { "\n" };
-            let comment = "# Write true if the hosts stay connected when any one switch fails.";
+            let comment = "# Set to true if the hosts stay connected when any one switch fails.";
             (end..end, format!("{line_break}{prefix}independent_links = false {comment}\n"))
         };
         self.changes.push(change);

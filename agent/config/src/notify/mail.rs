@@ -58,7 +58,8 @@ impl ConfigReader<'_> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte);
         let server = url.strip_prefix("smtp://").or(url.strip_prefix("smtps://"));
         if !server.is_some_and(|server| !server.is_empty() && server.bytes().all(is_allowed)) {
-            let help = "write \"smtp://HOST:587\" or \"smtps://HOST\". A login belongs into `username` and `password`";
+            let help =
+                "write \"smtp://HOST:587\" or \"smtps://HOST\". Put the login in `username` and `password`";
             // SAFE-6: the URL may contain a password, so the error does not quote it.
             return Err(self
                 .error(smtp.span(), "`smtp` is not the address of a relay", help)

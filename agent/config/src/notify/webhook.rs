@@ -236,7 +236,7 @@ impl ConfigReader<'_> {
     }
 
     fn read_webhook_url(&self, raw: &Spanned<RawWebhook>) -> Result<MaybeSecret, ConfigError> {
-        let help = "write { url = \"https://...\" }. If the URL contains a secret, write it into a file with mode 0600, and write { file = \"/path\" }";
+        let help = "write { url = \"https://...\" }. If the URL contains a secret, put it in a file with mode 0600, and write { file = \"/path\" }";
         // SAFE-6: a URL may contain a secret, so these errors do not repeat it.
         let reject = |message| Err(self.error(raw.span(), message, help).without_excerpt());
         match raw.get_ref() {
@@ -271,7 +271,7 @@ impl ConfigReader<'_> {
         if has_known_scheme && !has_login(url) && url.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Ok(url.to_owned());
         }
-        let help = "write it without a login, such as \"http://proxy.lan:3128\". A login belongs into the header Proxy-Authorization";
+        let help = "write it without a login, such as \"http://proxy.lan:3128\". Put the login in the Proxy-Authorization header";
         Err(self.error(text.span(), "`proxy` is not the URL of a proxy", help).without_excerpt())
     }
 
@@ -286,16 +286,16 @@ impl ConfigReader<'_> {
         if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
         {
             return reject(
-                format!("`{}` is not the name of a header", printable(name)),
+                format!("`{}` is not a valid header name", printable(name)),
                 "use letters, digits and hyphens",
             );
         }
-        let secret_help = "write the whole value into a file with mode 0600, and write { file = \"/path\" }";
+        let secret_help = "put the whole value in a file with mode 0600, and write { file = \"/path\" }";
         let field =
             |key: &str| Some(Spanned::new(value.span(), value.get_ref().get(key)?.as_str()?.to_owned()));
         let header_value = match value.get_ref() {
             toml::Value::String(text) if text.contains(char::is_control) => {
-                return reject(format!("the header {name} is not one line"), "remove line ends and tabs");
+                return reject(format!("the header {name} is not one line"), "remove line breaks and tabs");
             }
             toml::Value::String(_) if name.to_ascii_lowercase().ends_with("authorization") => {
                 return reject(format!("the header {name} is a secret"), secret_help);
@@ -312,7 +312,7 @@ impl ConfigReader<'_> {
             | toml::Value::Float(_)
             | toml::Value::Boolean(_)
             | toml::Value::Datetime(_) => {
-                return reject(format!("the header {name} is neither a text nor a secret"), secret_help);
+                return reject(format!("the header {name} is neither a string nor a secret"), secret_help);
             }
         };
         Ok((name.to_owned(), header_value))
@@ -356,7 +356,8 @@ fn find_contradiction(webhook: &Webhook) -> Option<(&'static str, &'static str)>
     }
 
     if webhook.format == Some(WebhookFormat::PagerDuty) && !has_key {
-        let help = "write the integration key into a file with mode 0600, and add routing_key = { file = \"/path\" }";
+        let help =
+            "put the integration key in a file with mode 0600, and add routing_key = { file = \"/path\" }";
         return Some(("needs `routing_key`", help));
     }
     let has_other_format = webhook.format.is_some_and(|format| format != WebhookFormat::PagerDuty);
@@ -368,11 +369,11 @@ fn find_contradiction(webhook: &Webhook) -> Option<(&'static str, &'static str)>
         && let MaybeSecret::Plain(url) = &webhook.url
         && !url.contains("chat_id=")
     {
-        return Some(("names no chat of Telegram", "end the URL with /sendMessage?chat_id=NUMBER"));
+        return Some(("does not name a Telegram chat", "end the URL with /sendMessage?chat_id=NUMBER"));
     }
 
     if has_template && webhook.media_type().ends_with("json") && !webhook.template_is_valid_json() {
-        let help = "put each field into quotation marks, such as \"{{text}}\". For another kind of body, add the header Content-Type";
+        let help = "put each field in quotation marks, such as \"{{text}}\". For another kind of body, add a Content-Type header";
         return Some(("has a `template` that is not valid JSON", help));
     }
     None

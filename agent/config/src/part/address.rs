@@ -40,7 +40,8 @@ impl PartDefinition for Address {
     const NAME: &'static str = "address";
     const SHORTHAND_SETTING: Option<&'static str> = Some("ip");
     const EXAMPLE: &'static str = "{ ip = \"10.0.0.50/24\", interface = \"br0\" }";
-    const DESCRIPTION: &'static str = "an IP address that clients use. The host that runs the workload has this address. Without `interface`, the agent uses the interface that has another address of this network";
+    const DESCRIPTION: &'static str =
+        "a virtual IP. `interface` defaults to the one with another address in that network";
     const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [Some(Duration::secs(5)), Some(Duration::secs(5))];
 
     type Raw = Raw;
@@ -49,11 +50,11 @@ impl PartDefinition for Address {
         let invalid_ip = |problem: &str, help| {
             reader.error(raw.ip.span(), format!("`{}` {problem}", printable(raw.ip.get_ref())), help)
         };
-        let (ip, prefix_len) = parse_cidr(raw.ip.get_ref())
-            .ok_or_else(|| invalid_ip("is not a valid address of a workload", CIDR_HELP))?;
+        let (ip, prefix_len) =
+            parse_cidr(raw.ip.get_ref()).ok_or_else(|| invalid_ip("is not a valid virtual IP", CIDR_HELP))?;
         if !is_assignable(ip, prefix_len) {
-            let problem = "cannot be the address of a workload. It is a network, broadcast, multicast, loopback or link-local address";
-            return Err(invalid_ip(problem, "write a free address of the clients' network"));
+            let problem = "cannot be a virtual IP. It is a network, broadcast, multicast, loopback or link-local address";
+            return Err(invalid_ip(problem, "write a free address on the clients' network"));
         }
         let interface = raw.interface.as_ref().map(|text| read_interface_name(text, reader)).transpose()?;
         Ok(Self { ip, prefix_len, interface })
@@ -104,7 +105,7 @@ fn read_interface_name(text: &SpannedText, reader: &ConfigReader<'_>) -> Result<
     {
         return Ok(name.clone());
     }
-    let message = format!("`{}` is not a valid name of an interface", printable(name));
+    let message = format!("`{}` is not a valid interface name", printable(name));
     Err(reader.error(text.span(), message, "write a name that `ip link` shows, such as \"br0\""))
 }
 
@@ -268,12 +269,9 @@ mod tests {
                  user = \"u\"\npassword = { file = \"/p\" }\nguid = \"a123456789abcdefa123456789abcd01\"",
                 "is already the address of device `bmc-a`",
             ),
-            ("parts = [ { address = \"10.0.0.50\" } ]", "`10.0.0.50` is not a valid address"),
-            ("address = \"10.0.0.0/24\"", "`10.0.0.0/24` cannot be the address of a workload"),
-            (
-                "address = { ip = \"10.0.0.50/24\", interface = \"a b\" }",
-                "is not a valid name of an interface",
-            ),
+            ("parts = [ { address = \"10.0.0.50\" } ]", "`10.0.0.50` is not a valid virtual IP"),
+            ("address = \"10.0.0.0/24\"", "`10.0.0.0/24` cannot be a virtual IP"),
+            ("address = { ip = \"10.0.0.50/24\", interface = \"a b\" }", "is not a valid interface name"),
         ] {
             let error = parse_workload(parts).unwrap_err().to_string();
             assert!(error.contains(expected) && error.contains("  fix: "), "{parts}: {error}");

@@ -30,7 +30,8 @@ pub(crate) struct Raw {
 impl PartDefinition for Command {
     const NAME: &'static str = "command";
     const EXAMPLE: &'static str = "{ start = [\"/srv/x\", \"start\"], stop = [\"/srv/x\", \"stop\"], status = [\"/srv/x\", \"status\"] }";
-    const DESCRIPTION: &'static str = "the programs that start, stop and check the workload. The program in `status` exits with 0 if the workload is running, and with 3 if it is stopped";
+    const DESCRIPTION: &'static str =
+        "your start, stop and status programs. `status` exits with 0 if running, 3 if stopped";
 
     type Raw = Raw;
 

@@ -45,7 +45,7 @@ impl PartDefinition for Compose {
     const NAME: &'static str = "compose";
     const EXAMPLE: &'static str =
         "{ file = \"/opt/wiki/compose.yaml\", project = \"wiki\", engine = \"docker\" }";
-    const DESCRIPTION: &'static str = "a Compose project whose `file` exists on each host in `hosts`. `project` is its name, as `docker compose ls` shows it. `engine` is \"docker\" (the default) or \"podman\". The agent turns the restart policies off";
+    const DESCRIPTION: &'static str = "a Compose project whose `file` is on all `hosts`. `project` is its name in `docker compose ls`. `engine` is \"docker\" (the default) or \"podman\". The agent disables its restart policies";
     /// A start may download images and wait for the health checks of containers. Each container has its own
     /// stop timeout.
     const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [Some(Duration::secs(300)), None];

@@ -160,7 +160,7 @@ impl PartDefinition for Podman {
     const SHORTHAND_SETTING: Option<&'static str> = Some("container");
     const EXAMPLE: &'static str = "{ container = \"web\" }";
     const DESCRIPTION: &'static str =
-        "a Podman container that exists on each host in `hosts`. The agent turns its restart policy off";
+        "a Podman container that exists on all `hosts`. The agent disables its restart policy";
     const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = CONTAINER_TIMEOUTS;
 
     type Raw = Raw;
@@ -188,7 +188,7 @@ impl PartDefinition for Docker {
     const SHORTHAND_SETTING: Option<&'static str> = Some("container");
     const EXAMPLE: &'static str = "{ container = \"web\" }";
     const DESCRIPTION: &'static str =
-        "a Docker container that exists on each host in `hosts`. The agent turns its restart policy off";
+        "a Docker container that exists on all `hosts`. The agent disables its restart policy";
     const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = CONTAINER_TIMEOUTS;
 
     type Raw = Raw;

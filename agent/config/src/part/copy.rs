@@ -44,7 +44,7 @@ pub(crate) struct Raw {
 impl PartDefinition for CustomReplica {
     const NAME: &'static str = "copy";
     const EXAMPLE: &'static str = "{ folder = \"/srv/x\", promote = [\"/srv/x.sh\", \"promote\"], follow = [\"/srv/x.sh\", \"follow\"], stop = [\"/srv/x.sh\", \"stop\"], state = [\"/srv/x.sh\", \"state\"] }";
-    const DESCRIPTION: &'static str = "your own programs, which replicate the workload's data between its hosts: see /usr/share/doc/palisade/manual/reference/replication.md. With `every`, `follow` runs regularly";
+    const DESCRIPTION: &'static str = "your own replication programs: see /usr/share/doc/palisade/manual/reference/replication.md. With `every`, `follow` runs periodically";
     /// A program that recovers after a crash needs minutes.
     const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [Some(Duration::secs(300)), Some(Duration::secs(60))];
 

@@ -25,7 +25,7 @@ impl PartDefinition for Drbd {
     const NAME: &'static str = "drbd";
     const SHORTHAND_SETTING: Option<&'static str> = Some("resource");
     const EXAMPLE: &'static str = "{ resource = \"shop\" }";
-    const DESCRIPTION: &'static str = "a DRBD resource, which keeps the same disk on two hosts. The resource is primary on the host that runs the workload, so write the parts that use its device after this part";
+    const DESCRIPTION: &'static str = "a DRBD resource mirrored on two hosts, primary where the workload runs. List it before the parts that use its device";
     /// A start may have to wait until the host of the other replica has been fenced.
     const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [Some(Duration::secs(60)), Some(Duration::secs(30))];
 

@@ -79,7 +79,7 @@ fn read_domain_name(text: &SpannedText, reader: &ConfigReader<'_>) -> Result<Str
         return Ok(name.clone());
     }
     let help = format!(
-        "use 1 to {NAME_MAX} bytes without a slash or a backslash, and without spaces around them. `virsh domrename` renames a guest"
+        "use 1 to {NAME_MAX} bytes without a slash or a backslash, and without spaces around them. To rename a VM, run `virsh domrename`"
     );
     Err(reader.error(text.span(), format!("`{}` is not a valid domain name", printable(name)), help))
 }
@@ -87,7 +87,7 @@ fn read_domain_name(text: &SpannedText, reader: &ConfigReader<'_>) -> Result<Str
 impl PartDefinition for Libvirt {
     const NAME: &'static str = "libvirt";
     const EXAMPLE: &'static str = "{ domain = \"vm\", migrate = true }";
-    const DESCRIPTION: &'static str = "a virtual machine. Optional: `migrate = true` (planned moves are live migrations), `migrate_timeout` (2min: a migration ends if it makes no progress for so long), `on_shutdown` (restart or stay_off: after a shutdown from inside), `state` (a shared directory or a volume of DRBD for its definition, UEFI variables and TPM, by default beside its first disk), and `xml` (a file from which it starts, instead of its definition in libvirt)";
+    const DESCRIPTION: &'static str = "a VM. Optional: `migrate = true` (switchovers are live migrations), `migrate_timeout` (2min: aborts a stalled migration), `on_shutdown` (restart or stay_off, after a shutdown from inside), `state` (a shared directory or DRBD volume for its definition, UEFI variables and TPM; default: beside its first disk), `xml` (a file to start from instead of its libvirt definition)";
     const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [Some(Duration::secs(30)), Some(SHUTDOWN_TIMEOUT)];
 
     type Raw = Raw;
@@ -111,7 +111,7 @@ impl PartDefinition for Libvirt {
             )?;
             if guest.stays_off_after_shutdown && guest.xml.is_some() {
                 let message =
-                    "libvirt does not report why a guest with `xml` has ended, so the guest cannot stay off";
+                    "libvirt does not report why a VM with `xml` has stopped, so the VM cannot stay off";
                 let help = format!("run `palisade guest add {}` first, which removes `xml`", guest.domain);
                 return Err(reader.error(text.span(), message, help));
             }

@@ -72,7 +72,7 @@ impl PartDefinition for Ocf {
     const NAME: &'static str = "ocf";
     const SHORTHAND_SETTING: Option<&'static str> = Some("agent");
     const EXAMPLE: &'static str = "{ agent = \"heartbeat:Filesystem\", options = { device = \"/dev/sdb1\", directory = \"/srv/www\", fstype = \"ext4\" } }";
-    const DESCRIPTION: &'static str = "a resource agent (OCF), as Pacemaker uses them, with its options. The agent must be installed on each host in `hosts`, for example with the package resource-agents";
+    const DESCRIPTION: &'static str = "an OCF resource agent, as in Pacemaker, with its options. Install it on all `hosts`, for example from resource-agents";
     /// Each resource agent declares its own timeouts in its metadata.
     const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [None, None];
 
@@ -152,7 +152,7 @@ fn check_option(
     // SAFE-6: the configuration file is not private, so it must not contain secrets.
     if is_secret_option(option, value) {
         let message = format!("`{option}` is a secret, which must not be written in the configuration file");
-        let help = "write the secret into a file that only root can read, and give the resource agent an option that names this file. If the agent has no such option, start the program by `command`";
+        let help = "put the secret in a file that only root can read, and give the resource agent an option that names this file. If the agent has no such option, start the program with `command`";
         reader.defer_error(reader.error(name.span(), message, help).without_excerpt());
     }
     Ok(())

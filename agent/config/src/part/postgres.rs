@@ -53,7 +53,7 @@ impl PartDefinition for Postgres {
     const NAME: &'static str = "postgres";
     const SHORTHAND_SETTING: Option<&'static str> = Some("cluster");
     const EXAMPLE: &'static str = "{ cluster = \"15/main\", synchronous_strict = true }";
-    const DESCRIPTION: &'static str = "a PostgreSQL cluster, as `pg_lsclusters` lists it. Each host in `hosts` keeps a replica of the data. The database accepts writes on the host that runs the workload. With `synchronous_strict = true`, writes wait whenever no standby is in sync. A primary that can write nothing for `hang_timeout` (by default 10s, at least 5s) is killed, and starts again. With `standby_timeout` (at least 10s), a primary with a quorum goes on after this time without a silent standby that cannot be confirmed off";
+    const DESCRIPTION: &'static str = "a PostgreSQL cluster from `pg_lsclusters`, replicated to all `hosts`, and primary where the workload runs. With `synchronous_strict = true`, writes wait while no standby is in sync. A primary unable to write for `hang_timeout` (by default 10s, at least 5s) is killed and restarted. After `standby_timeout` (at least 10s), a primary with quorum continues without an unreachable standby that cannot be confirmed off";
     /// A database that recovers after a crash needs minutes.
     const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [Some(Duration::secs(300)), Some(Duration::secs(60))];
 
@@ -141,7 +141,7 @@ fn read_standby_timeout(
     let timeout = reader.read_duration(text)?;
     if timeout < Postgres::STANDBY_TIMEOUT_MIN {
         let message =
-            format!("a `standby_timeout` of {timeout} could keep the standby from an ordinary failover");
+            format!("a `standby_timeout` of {timeout} could prevent a normal failover to the standby");
         return Err(reader.error(text.span(), message, "write at least \"10s\", or remove the setting"));
     }
     Ok(Some(timeout))

@@ -81,7 +81,7 @@ impl<'t> RawPart<'t> {
         let span = list.span();
         if let Some(single_part) = parts.first() {
             let name = single_part.entry.name;
-            let help = format!("write `{name}` into `parts` too");
+            let help = format!("move `{name}` into `parts`");
             return Err(reader.error(
                 span,
                 format!("a workload cannot have both `{name}` and `parts`"),
@@ -192,7 +192,7 @@ impl ConfigReader<'_> {
             return Err(self.error(
                 raw.name.span(),
                 message,
-                "write exactly one of the settings that define how the workload is started. To combine several of these settings, write them into `parts`",
+                "write exactly one of the settings that define how the workload is started. To combine several of these settings, list them in `parts`",
             ));
         }
         parts.iter().map(|part| self.read_part(raw, part)).collect()

@@ -24,8 +24,7 @@ impl PartDefinition for Systemd {
     const NAME: &'static str = "systemd";
     const SHORTHAND_SETTING: Option<&'static str> = Some("unit");
     const EXAMPLE: &'static str = "{ unit = \"postgresql@15-main.service\" }";
-    const DESCRIPTION: &'static str =
-        "a systemd unit, which must stay disabled, because the agent starts the unit";
+    const DESCRIPTION: &'static str = "a systemd unit. Keep it disabled, because the agent starts it";
     /// The unit's own timeouts apply. No single default would fit, because a database can need minutes to
     /// recover from a crash.
     const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [None, None];

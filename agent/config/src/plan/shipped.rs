@@ -32,7 +32,7 @@ fn power_down_plan(cluster: &Cluster) -> Plan {
 fn rotate_keys_plan() -> Plan {
     Plan {
         name: "rotate-keys".to_owned(),
-        description: "Changes all keys while the cluster keeps running".to_owned(),
+        description: "Rotates all keys while the cluster keeps running".to_owned(),
         steps: vec![PlanStep::RotateKeys],
     }
 }
@@ -40,7 +40,7 @@ fn rotate_keys_plan() -> Plan {
 fn protect_guests_plan() -> Plan {
     Plan {
         name: "protect-guests".to_owned(),
-        description: "Protects the guests that run, without a restart".to_owned(),
+        description: "Protects the running VMs, without a restart".to_owned(),
         steps: vec![PlanStep::ProtectGuests],
     }
 }

@@ -89,12 +89,12 @@ pub(super) fn update_plans(cluster: &Cluster) -> Vec<Plan> {
     });
     let all_hosts_plan = Plan {
         name: update_plan_name(None),
-        description: "Updates one host after the other, and reboots it if that is needed".to_owned(),
+        description: "Updates one host at a time, and reboots it if needed".to_owned(),
         steps: hosts.into_iter().flat_map(steps).collect(),
     };
     let single_host_plan = |host: &Host| Plan {
         name: update_plan_name(Some(&host.name)),
-        description: format!("Updates host {}, and reboots it if that is needed", host.name),
+        description: format!("Updates host {}, and reboots it if needed", host.name),
         steps: steps(host).to_vec(),
     };
     [all_hosts_plan].into_iter().chain(cluster.hosts.iter().map(single_host_plan)).collect()

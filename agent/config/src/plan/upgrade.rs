@@ -92,7 +92,7 @@ pub(super) fn upgrade_plan(cluster: &Cluster, workload: &Workload) -> Option<Pla
     }
 
     let description = format!(
-        "Upgrades the PostgreSQL of {name} to the newest installed major version, and keeps the previous data"
+        "Upgrades PostgreSQL in {name} to the newest installed major version, and keeps the previous data"
     );
     Some(Plan { name: format!("upgrade-{name}"), description, steps })
 }

@@ -37,13 +37,13 @@ impl ProbeDefinition for Capacity {
     const NAME: &'static str = "capacity";
     const SETTINGS: &'static [Setting] = &[
         Setting::new("memory", "1 to 100 percent", "95", "90")
-            .with_description("the probe is degraded if more than this percentage of the memory is in use"),
+            .with_description("degraded above this memory usage"),
         Setting::new("pressure", "1 to 100 percent", "60", "50")
-            .with_description("the probe is degraded if tasks wait for processor, memory or disk for more than this percentage of the time"),
+            .with_description("degraded if tasks wait for CPU, memory or disk above this share of time"),
         Setting::new("disk", "1 to 100 percent", "90", "80")
-            .with_description("the probe is degraded if more than this percentage of a disk is in use"),
+            .with_description("degraded above this disk usage"),
         Setting::new("disk_full", "1 to 100 percent", "99", "95")
-            .with_description("the probe fails if more than this percentage of a disk is in use"),
+            .with_description("fails above this disk usage"),
         Setting::new("disks", "list of paths", "/ and /var", "[\"/\", \"/srv\"]")
             .with_description("the file systems to check"),
     ];

@@ -27,8 +27,8 @@ impl Default for Clock {
 
 impl ProbeDefinition for Clock {
     const NAME: &'static str = "clock";
-    const SETTINGS: &'static [Setting] = &[Setting::new("within", "time", "500ms", "\"100ms\"")
-        .with_description("how large the error of the host's clock may be")];
+    const SETTINGS: &'static [Setting] =
+        &[Setting::new("within", "time", "500ms", "\"100ms\"").with_description("the maximum clock error")];
 
     fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         Ok(Self {
@@ -51,7 +51,7 @@ impl ProbeDefinition for Clock {
         };
         if !synchronised {
             return ProbeFinding::degraded(
-                "no time service synchronises this host's clock: install or repair chrony or systemd-timesyncd",
+                "no time service is synchronising this host's clock: install or repair chrony or systemd-timesyncd",
             );
         }
         let error_ms = error_us / 1000;

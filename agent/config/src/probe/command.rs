@@ -13,9 +13,8 @@ impl ProbeDefinition for Command {
     const NAME: &'static str = "command";
     const CHECK_SETTING: Option<&'static str> = Some("command");
     const SETTINGS: &'static [Setting] =
-        &[Setting::required("command", "list", "[\"/usr/lib/nagios/plugins/check_load\"]").with_description(
-            "the program to run: exit status 0 is healthy, 1 degraded, 3 unknown, and any other failed",
-        )];
+        &[Setting::required("command", "list", "[\"/usr/lib/nagios/plugins/check_load\"]")
+            .with_description("exit status 0 is healthy, 1 degraded, 3 unknown, any other failed")];
 
     fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         Ok(Self { command: context.read_command(&context.required_setting("command")?)? })

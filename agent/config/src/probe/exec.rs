@@ -13,7 +13,7 @@ impl ProbeDefinition for Exec {
     const CHECK_SETTING: Option<&'static str> = Some("command");
     const SETTINGS: &'static [Setting] =
         &[Setting::required("command", "list", "[\"/usr/bin/pg_isready\", \"-q\"]")
-            .with_description("the program to run: exit status 0 is healthy, and any other failed")];
+            .with_description("exit status 0 is healthy, any other failed")];
 
     fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         Command::from_raw(context).map(Self)

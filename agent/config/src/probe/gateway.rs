@@ -14,8 +14,8 @@ pub struct Gateway {
 
 impl ProbeDefinition for Gateway {
     const NAME: &'static str = "gateway";
-    const SETTINGS: &'static [Setting] = &[Setting::required("address", "address", "\"10.0.0.1\"")
-        .with_description("the address that must answer a ping")];
+    const SETTINGS: &'static [Setting] =
+        &[Setting::required("address", "address", "\"10.0.0.1\"").with_description("must answer a ping")];
 
     fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let address: SpannedText = context.required_setting("address")?;

@@ -10,7 +10,7 @@ impl ProbeDefinition for GuestAgent {
     const NAME: &'static str = "guest_agent";
     const CHECK_SETTING: Option<&'static str> = Some("ping");
     const SETTINGS: &'static [Setting] = &[Setting::required("ping", "true", "true").with_description(
-        "only for a workload with a part `libvirt`, written as `check = { guest_agent = true }`",
+        "only for a workload with a `libvirt` part, written as `check = { guest_agent = true }`",
     )];
 
     fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {

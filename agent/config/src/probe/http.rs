@@ -67,9 +67,7 @@ impl ProbeDefinition for Http {
     const CHECK_SETTING: Option<&'static str> = Some("url");
     const SETTINGS: &'static [Setting] =
         &[Setting::required("url", "http:// or https:// URL", "\"http://127.0.0.1:8080/healthz\"")
-            .with_description(
-                "the URL that must answer with a status of 2xx. The server's certificate is not checked",
-            )];
+            .with_description("must return a 2xx status. The certificate is not checked")];
 
     fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let url: SpannedText = context.required_setting("url")?;

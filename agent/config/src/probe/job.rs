@@ -46,9 +46,10 @@ impl Job {
 
 impl ProbeDefinition for Job {
     const NAME: &'static str = "job";
-    const SETTINGS: &'static [Setting] = &[Setting::required("job", "name", "\"backup-shop\"").with_description(
-        "the name of a job, such as `backup-` with the name of a [[backup]]. Every host has this probe for each job",
-    )];
+    const SETTINGS: &'static [Setting] = &[Setting::required("job", "name", "\"backup-shop\"")
+        .with_description(
+            "a job, such as `backup-` plus a [[backup]] name. Every host already probes each job",
+        )];
 
     fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let job: SpannedText = context.required_setting("job")?;
@@ -56,7 +57,7 @@ impl ProbeDefinition for Job {
             let names: Vec<&str> = context.targets.jobs.iter().map(|known| known.name.as_str()).collect();
             let message = format!("there is no job `{}`", printable(job.get_ref()));
             let help = match names.as_slice() {
-                [] => "add a [[backup]], whose job is called `backup-` and its name".to_owned(),
+                [] => "add a [[backup]], whose job is called `backup-` plus its name".to_owned(),
                 jobs => format!("write one of: {}", jobs.join(", ")),
             };
             context.probe_error(job.span(), &message, help)
@@ -95,7 +96,7 @@ impl ProbeDefinition for Job {
         }
         if let Some(ms) = job.stalled_ms() {
             return ProbeFinding::failed(format!(
-                "the run has made no progress for {}. Check the repository and the network to it. `systemctl stop palisade-job@{}` ends the run",
+                "the run has made no progress for {}. Check the repository and the network to it. To cancel the run, use `systemctl stop palisade-job@{}`",
                 format_duration(ms),
                 job.name
             ));
@@ -132,9 +133,9 @@ fn describe_other_jobs(listed: &[&str], unlisted_count: usize) -> String {
     if names.is_empty() {
         String::new()
     } else if unlisted_count == 0 {
-        format!(". `palisade backup list` also shows trouble with {names}")
+        format!(". `palisade backup list` also shows problems with {names}")
     } else {
-        format!(". `palisade backup list` also shows trouble with {names} and {unlisted_count} more")
+        format!(". `palisade backup list` also shows problems with {names} and {unlisted_count} more")
     }
 }
 

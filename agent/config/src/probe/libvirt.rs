@@ -13,7 +13,7 @@ pub struct Libvirt {
 impl ProbeDefinition for Libvirt {
     const NAME: &'static str = "libvirt";
     const SETTINGS: &'static [Setting] = &[Setting::required("uri", "URI", "\"qemu:///system\"")
-        .with_description("the URI of the host's libvirt, which must answer")];
+        .with_description("the local libvirt, which must answer")];
 
     fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let uri: SpannedText = context.required_setting("uri")?;

@@ -13,10 +13,14 @@ pub struct Postgres {
 impl ProbeDefinition for Postgres {
     const NAME: &'static str = "postgres";
     const CHECK_SETTING: Option<&'static str> = Some("connection");
-    const SETTINGS: &'static [Setting] =
-        &[Setting::required("connection", "text", "\"host=127.0.0.1 dbname=shop user=check\"").with_description(
-            "how `psql` connects to the database. The role needs no rights, and its password can be in /root/.pgpass",
-        )];
+    const SETTINGS: &'static [Setting] = &[Setting::required(
+        "connection",
+        "text",
+        "\"host=127.0.0.1 dbname=shop user=check\"",
+    )
+    .with_description(
+        "a `psql` connection string. The role needs no privileges. Its password can be in /root/.pgpass",
+    )];
 
     fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let connection = context.required_setting::<SpannedText>("connection")?;
@@ -25,14 +29,14 @@ impl ProbeDefinition for Postgres {
         // as an option.
         let is_database_name = !text.contains('=') && !text.contains("://");
         if is_database_name || text.starts_with('-') {
-            let message = format!("`{}` does not say how to connect", printable(text));
+            let message = format!("`{}` is not a valid connection string", printable(text));
             let help = "write it as `psql` accepts it, such as \"host=127.0.0.1 dbname=shop user=check\"";
             return Err(context.error(connection.span(), message, help));
         }
         if has_password(text) {
             // SAFE-6: every user can read the configuration, and the arguments of `psql`.
-            let help = "remove the password here, and write it into /root/.pgpass on each host. Also change the password, because others may have read it";
-            let message = "the connection to PostgreSQL contains a password";
+            let help = "remove the password here, and put it in /root/.pgpass on each host. Also change the password, because others may have read it";
+            let message = "the PostgreSQL connection string contains a password";
             context.defer_error(context.error(connection.span(), message, help).without_excerpt());
         }
         Ok(Self { connection: text.clone() })

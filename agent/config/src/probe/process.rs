@@ -16,7 +16,7 @@ pub struct Process {
 impl ProbeDefinition for Process {
     const NAME: &'static str = "process";
     const SETTINGS: &'static [Setting] = &[Setting::required("process", "1 to 15 bytes", "\"mysqld\"")
-        .with_description("the name of a process that must be running")];
+        .with_description("a process that must be running")];
 
     fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let process: SpannedText = context.required_setting("process")?;

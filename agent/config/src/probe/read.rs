@@ -24,31 +24,30 @@ pub(crate) const PROBES_MAX: usize = 128;
 /// The description of `[[probe]]` in the reference of the settings.
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[[probe]]",
-    "A check that each host runs. Each kind of probe also has its own settings, below.",
+    "A check that each host runs. Each kind adds its own settings, listed below.",
     SETTINGS,
 );
 
 /// The settings that every probe has.
 pub(crate) const SETTINGS: &[Setting] = &[
-    Setting::required("name", "name", "\"web\"").with_description("the probe's name in messages and commands"),
-    Setting::required("kind", "kind of probe", "\"http\"").with_description("the kind of probe, which decides the other settings"),
+    Setting::required("name", "name", "\"web\"").with_description("the probe's name"),
+    Setting::required("kind", "kind of probe", "\"http\"").with_description("determines the other settings"),
     Setting::new("level", "l1 to l4", "depends on the probe's `kind`", "\"l2\"")
-        .with_description("which defaults of [health] apply: `l1` for processes, `l2` for services, `l3` for capacity, `l4` for the cluster"),
-    Setting::new("on", "list of hosts", "all hosts", "[\"a\"]").with_description("the hosts that run the probe"),
+        .with_description("selects the [health] defaults: `l1` processes, `l2` services, `l3` capacity, `l4` cluster"),
+    Setting::new("on", "list of hosts", "all hosts", "[\"a\"]").with_description("the hosts that run it"),
     Setting::new("cause", "name", "none", "\"uplink\"").with_description(
-        "a common name for probes that depend on the same thing, such as a switch. If these probes fail on many hosts at once, none of the hosts is drained",
+        "names a shared dependency, such as a switch. If its probes fail on many hosts at once, none is drained",
     ),
-    Setting::new("every", "time", "as [health] says", "\"10s\"").with_description("how often the probe runs"),
+    Setting::new("every", "time", "as [health] says", "\"10s\"").with_description("the interval"),
     Setting::new("timeout", "time", "`every`, at most 10s", "\"5s\"")
-        .with_description("the probe fails if an answer takes longer than this time"),
-    Setting::new("slow", "time", "none", "\"500ms\"").with_description("the probe is degraded if an answer takes longer than this time"),
+        .with_description("slower answers fail"),
+    Setting::new("slow", "time", "none", "\"500ms\"").with_description("slower answers are degraded"),
     Setting::new("after", "1 to 100", "as [health] says", "3")
-        .with_description("how many failures in a row make a probe fail"),
+        .with_description("consecutive failures before the probe fails"),
     Setting::new("back", "1 to 100", "as [health] says", "3")
-        .with_description("how many successful checks in a row make a failed probe healthy again"),
+        .with_description("consecutive successes before it recovers"),
     Setting::new("on_failure", "report, drain or fence", "as [health] says, but report for the kinds bmc, job, fit, quorum, fence-paths, witness and configuration", "\"drain\"").with_description(
-        "report raises an alarm, drain also moves the workloads away, and fence also reboots the \
-            host at once",
+        "report raises an alarm, drain also moves the workloads, fence also reboots the host immediately",
     ),
 ];
 
@@ -160,7 +159,7 @@ impl ConfigReader<'_> {
         for raw_probe in raw {
             let span = raw_probe.common.name.span();
             let name = self.read_safe_name(&raw_probe.common.name, "probe")?;
-            let help = "write another name";
+            let help = "choose another name";
             self.check_unique(&mut names, name.clone(), span.clone(), &format!("probe `{name}`"), help)?;
             let subject = format!("the hash that identifies probe `{name}`");
             let help = "rename one of the two probes, because the hash is made from the name";
@@ -213,7 +212,7 @@ impl ConfigReader<'_> {
                     "the name `{cause}` in the setting `cause` cannot be used together with the name `{name}`, because both names have the same hash"
                 ),
             };
-            return Err(self.error(span.clone(), message, "write another name in the setting `cause`"));
+            return Err(self.error(span.clone(), message, "choose another name for `cause`"));
         }
         Ok(())
     }

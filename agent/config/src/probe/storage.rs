@@ -25,9 +25,9 @@ impl ProbeDefinition for Storage {
     const NAME: &'static str = "storage";
     const SETTINGS: &'static [Setting] = &[
         Setting::new("storage", "storage", "needed without `path`", "\"images\"")
-            .with_description("the [[storage]] to which the probe writes a test file"),
+            .with_description("the [[storage]] for the test file"),
         Setting::new("path", "path", "needed without `storage`", "\"/srv\"")
-            .with_description("the directory to which the probe writes a test file"),
+            .with_description("the directory for the test file"),
     ];
 
     fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {

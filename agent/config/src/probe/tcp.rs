@@ -16,7 +16,7 @@ impl ProbeDefinition for Tcp {
     const CHECK_SETTING: Option<&'static str> = Some("address");
     const SETTINGS: &'static [Setting] =
         &[Setting::required("address", "address with port", "\"10.0.0.9:3260\"")
-            .with_description("the address that must accept connections")];
+            .with_description("must accept connections")];
 
     fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         Ok(Self { address: context.read_address(&context.required_setting("address")?, "address")? })

@@ -11,8 +11,8 @@ pub struct Unit {
 
 impl ProbeDefinition for Unit {
     const NAME: &'static str = "unit";
-    const SETTINGS: &'static [Setting] = &[Setting::required("unit", "unit", "\"nginx.service\"")
-        .with_description("a systemd unit that must be active")];
+    const SETTINGS: &'static [Setting] =
+        &[Setting::required("unit", "unit", "\"nginx.service\"").with_description("must be active")];
 
     fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         Ok(Self { unit: context.read_unit_name(&context.required_setting("unit")?)? })

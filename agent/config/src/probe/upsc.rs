@@ -19,8 +19,8 @@ const MAINS_FLAGS: [&str; 5] = ["OL", "BYPASS", "TRIM", "BOOST", "ECO"];
 /// The status flags that degrade the probe without failing it, each with its reason.
 const DEGRADED_FLAGS: [(&str, &str); 6] = [
     ("OB", ON_BATTERY),
-    ("HB", "the voltage of the UPS's battery is too high"),
-    ("RB", "the battery of the UPS must be replaced"),
+    ("HB", "the UPS battery voltage is too high"),
+    ("RB", "the UPS battery must be replaced"),
     ("OVER", "the UPS is overloaded"),
     ("BYPASS", "the UPS is in bypass mode, so its battery does not protect the host"),
     ("ALARM", "the UPS reports an alarm"),
@@ -90,11 +90,11 @@ impl ProbeDefinition for Upsc {
     const NAME: &'static str = "upsc";
     const SETTINGS: &'static [Setting] = &[
         Setting::required("ups", "UPS", "\"myups@localhost\"")
-            .with_description("the name of the UPS, as in the command `upsc NAME` of Network UPS Tools"),
+            .with_description("the UPS name for `upsc NAME` (Network UPS Tools)"),
         Setting::new("charge", "1 to 100 percent", "none", "30")
-            .with_description("the probe fails if the battery's charge is below this percentage"),
+            .with_description("fails below this battery charge"),
         Setting::new("runtime", "time", "none", "\"5min\"")
-            .with_description("the probe fails if the battery can supply power for less than this time"),
+            .with_description("fails below this battery runtime"),
     ];
 
     fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
@@ -140,7 +140,7 @@ impl ProbeDefinition for Upsc {
             .map(|(_, reason)| (*reason).to_owned())
             .collect();
         if ups.is_discharging_without_ob_flag() {
-            degraded.push("the battery of the UPS discharges, although the UPS reports mains".to_owned());
+            degraded.push("the UPS battery is discharging, although the UPS reports mains power".to_owned());
         }
 
         for (variable, minimum, unit) in [
@@ -203,12 +203,12 @@ mod tests {
             (0, format!("{full}FSD OL"), Failed, "the UPS is about to cut the power"),
             (0, format!("{full}BOOST"), Healthy, ""),
             (0, format!("{full}OL TRIM ECO"), Healthy, ""),
-            (0, format!("{full}OL HB"), Degraded, "the voltage of the UPS's battery is too high"),
+            (0, format!("{full}OL HB"), Degraded, "the UPS battery voltage is too high"),
             (
                 0,
                 format!("{full}OL DISCHRG"),
                 Degraded,
-                "the battery of the UPS discharges, although the UPS reports mains",
+                "the UPS battery is discharging, although the UPS reports mains power",
             ),
             (0, format!("{full}WAIT"), Unknown, "the status of the UPS is `WAIT`"),
             (

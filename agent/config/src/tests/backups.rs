@@ -102,17 +102,9 @@ fn invalid_backup_settings_are_rejected() {
         ("[\"/srv/shop/\"]", "[]", "`paths` has 0 entries"),
         ("[\"/srv/shop/\"]", "[\"srv\"]", "`srv` is not an absolute path"),
         ("[\"/srv/shop/\"]", "[\"/srv\", \"/srv/\"]", "the path `/srv` is already used"),
-        (
-            "rest:https://backup.lan/shop",
-            "/srv/shop/backup",
-            "is inside of `/srv/shop`, which the backup saves",
-        ),
-        (
-            "rest:https://backup.lan/shop",
-            "local:/srv/shop",
-            "is inside of `/srv/shop`, which the backup saves",
-        ),
-        ("rest:https://backup.lan/shop", "backup", "`backup` is not a valid repository of restic"),
+        ("rest:https://backup.lan/shop", "/srv/shop/backup", "is inside `/srv/shop`, which the backup saves"),
+        ("rest:https://backup.lan/shop", "local:/srv/shop", "is inside `/srv/shop`, which the backup saves"),
+        ("rest:https://backup.lan/shop", "backup", "`backup` is not a valid repository for restic"),
         (
             "rest:https://backup.lan",
             "rest:https://u:hunter2@backup.lan",
@@ -128,7 +120,7 @@ fn invalid_backup_settings_are_rejected() {
         ("every = \"1h\"", "days = [\"mon\"]", "`days` needs a time of day"),
         ("every = \"1h\"", "at = \"02:00\"\ndays = [\"Montag\"]", "`montag` is not a valid day"),
         ("every = \"1h\"", "every = \"1h\"\nat = \"02:00\"", "with `at`, `every` must be whole days"),
-        ("every = \"1h\"", "exclude = [\"srv\"]", "`srv` would leave out all of `/srv/shop`"),
+        ("every = \"1h\"", "exclude = [\"srv\"]", "`srv` would exclude all of `/srv/shop`"),
         ("every = \"1h\"", "before = [\"dump\"]", "`dump` is not an absolute path"),
         ("last = 3, daily = 30", "last = 0", "`keep` would delete every backup"),
         ("last = 3", "last = -3", "last -3 is out of range"),
@@ -136,12 +128,12 @@ fn invalid_backup_settings_are_rejected() {
         (
             RESTIC,
             "pgbackrest = { repository = \"/mnt\" }",
-            "needs a workload with exactly one part `postgres`",
+            "needs a workload with exactly one `postgres` part",
         ),
         (
             RESTIC,
             "virtnbdbackup = { repository = \"/mnt\" }",
-            "needs a workload with exactly one part `libvirt`",
+            "needs a workload with exactly one `libvirt` part",
         ),
         (RESTIC, COMMAND, "has `keep`, but no program that deletes a backup"),
         (
@@ -152,7 +144,7 @@ fn invalid_backup_settings_are_rejected() {
         (
             &format!("\"db\"\n{RESTIC}"),
             &database_backup("backup.lan:/shop", ""),
-            "only that host could make the backups",
+            "only that host could run the backups",
         ),
         (
             &format!("\"db\"\n{RESTIC}"),
@@ -175,7 +167,7 @@ fn invalid_backup_settings_are_rejected() {
         (
             "every = \"1h\"",
             "prove = { folder = \"/srv/shop/tmp\" }",
-            "the folder for restore tests is inside of `/srv/shop`",
+            "the directory for restore tests is inside `/srv/shop`",
         ),
         ("every = \"1h\"", "prove = { space = \"20GB\" }", "write \"20GiB\""),
         ("every = \"1h\"", "scrub = { every = \"7d\" }", "`scrub` has no `program`"),

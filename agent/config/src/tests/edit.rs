@@ -197,7 +197,7 @@ fn one_edit_can_add_a_part_and_replace_another() {
 
 #[test]
 fn the_revision_is_set_in_every_toml_syntax() {
-    let note = " # A host that has missed a change has a lower one, and cannot join.";
+    let note = " # A host that has missed a change has a lower revision, and cannot join.";
     for (before, after) in [
         (
             "[cluster]\nname = \"x\" # ours\n".to_owned(),

@@ -114,7 +114,7 @@ fn samples_of_each_kind_are_graded() {
             "clock",
             clock(false, 0),
             Degraded,
-            "no time service synchronises this host's clock: install or repair chrony or systemd-timesyncd",
+            "no time service is synchronising this host's clock: install or repair chrony or systemd-timesyncd",
         ),
     ];
     for (kind, sample, verdict, reason) in table {

@@ -61,7 +61,7 @@ fn hints_suggest_the_intended_setting() {
         (BACKUP, "every = \"24\"", "such as \"24min\" or \"24h\""),
         (BACKUP, "every = \"0 2 * * *\"", "such as at = \"02:00\""),
         (BACKUP, "at = 2", "such as at = \"02:00\""),
-        (DRILLS, "days = [\"Mon-Wed\"]", "its own: \"mon\", \"tue\", \"wed\""),
+        (DRILLS, "days = [\"Mon-Wed\"]", "a separate string: \"mon\", \"tue\", \"wed\""),
         (BACKUP, "keep = { days = 30 }", "write `daily`"),
         (BACKUP, "pre = [\"/bin/true\"]", "write `before`"),
         (PLAN, "steps = [ { run = [\"/x\"], timeout = 10 } ]", "such as \"10min\""),

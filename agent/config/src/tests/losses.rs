@@ -35,7 +35,7 @@ fn each_kind_of_protection_loss_is_reported() {
         // Two hosts without a witness lose quorum if either fails.
         (
             &[(host_c, ""), (witness, ""), ("hosts = [\"a\", \"b\", \"c\"]", "hosts = [\"a\", \"b\"]")],
-            "the hosts lose their quorum if more than 0 of them fail",
+            "the hosts lose quorum if more than 0 of them fail",
         ),
         (&[("priority = 10", "priority = 11")], ""),
         (&[(host_c, ""), ("hosts = [\"a\", \"b\", \"c\"]", "hosts = [\"a\", \"b\"]")], ""),

@@ -116,7 +116,7 @@ fn arguments_in_program_paths_and_inline_secrets_are_hazards() {
     for (tables, expected) in [
         (
             workload(&command("\"/usr/bin/db start\"")),
-            Some("the program /usr/bin/db and its arguments are written as one text"),
+            Some("the program /usr/bin/db and its arguments are written as one string"),
         ),
         (
             workload(&command("\"/usr/bin/db --password=geheim\"")),

@@ -31,7 +31,7 @@ fn assert_refused(from: &str, to: &str, message: &str) {
 /// conclude that a host has to be deleted.
 #[test]
 fn common_toml_mistakes_get_specific_messages() {
-    const SPECIAL_SPACE: &str = "the line has a special space (U+00A0), which looks like an ordinary one\n";
+    const SPECIAL_SPACE: &str = "the line has a Unicode space (U+00A0) that looks like an ordinary one\n";
     for (from, to, expected) in [
         ("[[host]]", "[host]", "`[host]` can be written only once, but the file has several\n"),
         ("name = \"edge-a\"", "name = \u{201c}edge-a\u{201d}", "the line has typographic quotation marks\n"),
@@ -82,7 +82,7 @@ cluster.toml:21:10: `budget` must be a whole number without quotation marks
         "grace = \"3s\"",
         "grace = 3",
         r#"
-cluster.toml:9:9: `grace` must be a text in quotation marks
+cluster.toml:9:9: `grace` must be a string in quotation marks
 9 | grace = 3
   |         ^
   fix: write the value with its unit (ms, s, min or h), such as grace = "3s"

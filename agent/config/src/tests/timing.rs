@@ -126,7 +126,7 @@ fn fence_delay_changes_the_tolerated_outages() {
         );
         assert_eq!(actual, (one_host_outage_ms, all_hosts_outage_ms, watchdog_grace_ms), "{text}");
         assert_eq!(
-            tolerance.to_string().contains("A second link"),
+            tolerance.to_string().contains("With a second link"),
             watchdog_grace_ms > 0 && links == 1,
             "{tolerance}"
         );

@@ -51,7 +51,7 @@ impl ConfigReader<'_> {
         match (&raw.failback, window_span) {
             (Some(delay), _) if raw.reads_from.is_some() => Err(self.error(
                 delay.span(),
-                "a workload with `reads_from` follows its database, and has no home",
+                "a workload with `reads_from` follows its database, so it has no preferred host",
                 "remove `failback`",
             )),
             (Some(delay), _) => Ok(Some(Failback { delay: self.read_duration(delay)?, time_window })),

@@ -65,7 +65,7 @@ impl ConfigReader<'_> {
                 return Err(self.error(
                     raw.name.span(),
                     message,
-                    "write this check beside a part `libvirt`, or use another check",
+                    "add this check to a `libvirt` part, or use another check",
                 ));
             }
             let Some(group) = &raw.affinity else { continue };

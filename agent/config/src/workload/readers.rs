@@ -33,13 +33,13 @@ impl ConfigReader<'_> {
             }
             if !source.parts.iter().any(|part| matches!(part.kind, PartKind::Postgres(_))) {
                 let message =
-                    format!("workload `{name}` reads from `{database}`, which has no part `postgres`");
+                    format!("workload `{name}` reads from `{database}`, which has no `postgres` part");
                 return Err(self.error(text.span(), message, "name the workload of a PostgreSQL database"));
             }
             let mut hosts = raw.hosts.get_ref().iter().zip(&workload.hosts);
             if let Some((host, _)) = hosts.find(|(_, id)| !source.hosts.contains(id)) {
                 let message = format!(
-                    "workload `{name}` reads from `{database}`, of which host `{}` has no replica",
+                    "workload `{name}` reads from `{database}`, which has no replica on host `{}`",
                     host.get_ref()
                 );
                 return Err(self.error(

@@ -85,9 +85,9 @@ impl ConfigReader<'_> {
         let is_async = self.read_choice(text, "`replication`", &[("sync", false), ("async", true)])?;
         self.require_sites("replication", Some(text), sites)?;
         if !workload.parts.iter().any(|part| matches!(part.kind, PartKind::Postgres(_))) {
-            let message = format!("workload `{}` has `replication`, but no part `postgres`", workload.name);
+            let message = format!("workload `{}` has `replication`, but no `postgres` part", workload.name);
             let help =
-                "remove `replication`. A part `drbd` is always synchronous, and a part `copy` never is";
+                "remove `replication`. A `drbd` part is always synchronous, and a `copy` part never is";
             return Err(self.error(text.span(), message, help));
         }
         Ok(is_async)

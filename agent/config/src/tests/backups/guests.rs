@@ -126,7 +126,7 @@ fn probe_lists_the_guests_with_the_worst_verdict() {
         };
         ProbeSample::Job(JobSample { has_scheduler: true, status: Box::new(job) })
     };
-    let two_failures = "backup-a: no room. `palisade backup list` also shows trouble with backup-b";
+    let two_failures = "backup-a: no room. `palisade backup list` also shows problems with backup-b";
     for (letters, verdict, reason) in [
         ("........", ProbeVerdict::Healthy, String::new()),
         ("..u.....", ProbeVerdict::Unknown, "backup-c: unread".to_owned()),
@@ -157,7 +157,7 @@ fn invalid_guest_backup_is_rejected() {
             "`except` without `guests = true`",
         ),
         (TABLE.replace("all", "other") + TABLE, "`guests = true`"),
-        (TABLE.replace("all", "erp").replace("guests", "cluster") + TABLE, "guest `erp` needs this name"),
+        (TABLE.replace("all", "erp").replace("guests", "cluster") + TABLE, "VM `erp` needs this name"),
     ] {
         let error = Cluster::parse(&(config_text(&["erp"]) + &tables), "x").unwrap_err().to_string();
         assert!(error.contains(expected), "{tables}\n{error}");

@@ -32,7 +32,7 @@ pub(super) const IN_DESCRIPTIONS: &[(&str, &str, &str, &str, &str)] = &[
     (
         "[[workload]]",
         "check",
-        "every `every` (10s), fails if it takes longer than `timeout` (`every`, at most 10s), and after `after` (3)",
+        "`every` (10s), fails after `timeout` (`every`, at most 10s), and `after` (3)",
         "systemd = 'db.service'; check = { tcp = '10.0.0.50:80', DEFAULTS }",
         "every = '10s', timeout = '10s', after = 3",
     ),
@@ -404,11 +404,11 @@ fn workload() -> Vec<Entry> {
 fn part_timeouts() -> [Entry; 2] {
     let mut start = Entry::new(
         "start_timeout",
-        "30s. 5s for `address`, 60s for `drbd`, and 5min for `compose`, `postgres` and `copy`. For `systemd` and `ocf`, the start time-out of the unit or the resource agent",
+        "30s. 5s for `address`, 60s for `drbd`, and 5min for `compose`, `postgres` and `copy`. For `systemd` and `ocf`, the start timeout of the unit or the resource agent",
     );
     let mut stop = Entry::new(
         "stop_timeout",
-        "60s. 5s for `address`, 30s for `drbd`, and 5min for `libvirt`. For `systemd`, `ocf` and containers, the stop time-out of the unit, the resource agent or the container",
+        "60s. 5s for `address`, 30s for `drbd`, and 5min for `libvirt`. For `systemd`, `ocf` and containers, the stop timeout of the unit, the resource agent or the container",
     );
     for kind in part::KINDS {
         // `None` leaves the timeout to the unit, the resource agent or the container.
@@ -482,7 +482,7 @@ fn notify() -> Vec<Entry> {
         cluster.notify_channels[0].webhook().unwrap()
     }
     let relay = format!("{MAIL}; from = 'a@example.org'; smtp = 'smtp://mail.example.org'");
-    let transport = |name| Entry::new(name, "needed without another way").required_with("");
+    let transport = |name| Entry::new(name, "needed without another method").required_with("");
     vec![
         transport("mail"),
         transport("webhook"),

@@ -27,7 +27,7 @@ fn haproxy_settings_are_parsed() {
             |expected: &str| cluster.warnings().iter().any(|warning| warning.contains(expected));
         assert_eq!(
             (
-                has_warning("no login over TCP"),
+                has_warning("no authentication over TCP"),
                 has_warning("the HAProxy on the host that carries out the fence")
             ),
             (is_tcp, !is_tcp)

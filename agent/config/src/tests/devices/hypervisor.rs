@@ -37,7 +37,7 @@ fn each_hypervisor_transport_is_parsed() {
         assert_eq!(device.kind.has_fast_read(), has_fast_read);
         let is_tcp = matches!(transport, HypervisorTransport::QmpAddress(_));
         assert_eq!(
-            cluster.warnings().iter().any(|warning| warning.contains("QMP has no login over TCP")),
+            cluster.warnings().iter().any(|warning| warning.contains("QMP has no authentication over TCP")),
             is_tcp
         );
     }

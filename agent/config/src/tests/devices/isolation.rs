@@ -88,7 +88,7 @@ fn invalid_isolation_settings_are_rejected() {
         ),
         ("level = 2\nrace = true".to_owned(), images, "`race` cannot be used with"),
         ("proof = \"left\"".to_owned(), images, "`left` is not a valid `proof`"),
-        (format!("{revoked}\nlevel = 1"), images, "write another `level` for device `"),
+        (format!("{revoked}\nlevel = 1"), images, "choose another `level` for device `"),
         (
             format!(
                 "{revoked}\nlevel = 2\n[[device]]\nname = \"net-b\"\nkind = \"agent\"\nfences = \"b\"\nagent = \"fence_net\"\n\

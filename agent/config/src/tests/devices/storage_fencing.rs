@@ -48,7 +48,7 @@ fn insufficient_isolation_gets_a_warning() {
     let with_watchdog = format!("{SERVICE}\n[watchdog]\ndevice = '/dev/watchdog0'\nruns_while_frozen = true");
     let two_storages = accepted.replace("['lun']", "['lun', 'nfs']");
     for (devices, workload, expected) in [
-        (&[BMC, SAN][..], SERVICE, Some("write proofs = [\"storage_revoked\"]")),
+        (&[BMC, SAN][..], SERVICE, Some("set proofs = [\"storage_revoked\"]")),
         (&[BMC, SAN], &two_storages, Some("storage `nfs`")),
         (&[BMC, SAN], &accepted, None),
         (&[BMC, SAN], &declined, None),
@@ -59,12 +59,12 @@ fn insufficient_isolation_gets_a_warning() {
         (&[BMC, PORT], SERVICE, None),
         (&[BMC], SERVICE, None),
         (&[], SERVICE, None),
-        (&[SAN], SERVICE, Some("no fence device frees workload `db`")),
-        (&[SAN], &declined, Some("no fence device frees workload `db`")),
+        (&[SAN], SERVICE, Some("no fence device lets workload `db` fail over")),
+        (&[SAN], &declined, Some("no fence device lets workload `db` fail over")),
         (&[SAN], &accepted, None),
         (&[SAN], "systemd = 'db.service'", Some("has no `storage`")),
         (&[SAN], "postgres = '15/main'", Some("its replica")),
-        (&[PORT], SERVICE, Some("write proofs = [\"network_cut\"]")),
+        (&[PORT], SERVICE, Some("set proofs = [\"network_cut\"]")),
     ] {
         let mut warnings = cluster(devices, workload).warnings();
         warnings.retain(|warning| warning.contains("workload `db`"));

@@ -58,7 +58,7 @@ fn switch_settings_are_parsed_and_validated() {
         (format!("{v2c}port = 1\nuser = \"x\""), "cannot be used together"),
         (
             format!("{v2c}port = 1\nauth_protocol = \"sha1\""),
-            "a setting for SNMPv3 cannot be used with `community`",
+            "an SNMPv3 setting cannot be used with `community`",
         ),
         ("address = \"10.77.1.50:161\"\nport = 1".to_owned(), "has no `user` and no `community`"),
         (format!("{v3}port = 1\nauth_protocol = \"md5\""), "`auth_protocol`"),

@@ -23,7 +23,7 @@ cluster.toml:54:10: there is no host `q`
 cluster.toml:52:8: device `bmc-a` is already used in line 42
 52 | name = "bmc-a"
    |        ^^^^^^^
-  fix: write another name
+  fix: choose another name
 "#,
     );
     assert_refused(
@@ -159,7 +159,7 @@ fn invalid_secrets_are_rejected_without_being_quoted() {
         &format!("\"{}\"", "hunter2 ".repeat(400)),
         r#"
 cluster.toml:47:12: a secret must not be written in the configuration file
-  fix: write the secret into a file that belongs to root and has mode 0600, and write { file = "/path" } in place of the secret. Also change the secret, because others may have read it
+  fix: put the secret in a file that belongs to root and has mode 0600, and write { file = "/path" } in place of the secret. Also change the secret, because others may have read it
 "#,
     );
     assert_refused(
@@ -185,7 +185,7 @@ cluster.toml:57:1: `pasword` is not a valid setting here
         "[ \"00ff\" ]",
         r#"
 cluster.toml:4:10: a secret must not be written in the configuration file
-  fix: write the secret into a file that belongs to root and has mode 0600, and write { file = "/path" } in place of the secret. Also change the secret, because others may have read it
+  fix: put the secret in a file that belongs to root and has mode 0600, and write { file = "/path" } in place of the secret. Also change the secret, because others may have read it
 "#,
     );
     assert_refused(
@@ -209,17 +209,17 @@ cluster.toml:57:27: `credential` is not a valid name
         "\"cluster.key\"",
         r#"
 cluster.toml:4:27: `file` is not an absolute path
-  fix: write the secret into a file that belongs to root and has mode 0600, and write the whole path of this file, beginning with a slash
+  fix: put the secret in a file that belongs to root and has mode 0600, and write the full path of this file, beginning with a slash
 "#,
     );
     assert_refused(
         "/etc/palisade/witness.key",
         "/etc/palisade/cluster.key",
         r#"
-cluster.toml:18:8: the witness must not have a key of [cluster]
+cluster.toml:18:8: the witness must not share a key with [cluster]
 18 | keys = [ { id = 1, file = "/etc/palisade/cluster.key" } ]
    |        ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
-  fix: make a key with `palisade keygen witness`, and write the path of the new key file into `keys` of [witness]
+  fix: create a key with `palisade keygen witness`, and add the path of the new key file to `keys` in [witness]
 "#,
     );
     assert_refused(
@@ -229,7 +229,7 @@ cluster.toml:18:8: the witness must not have a key of [cluster]
 cluster.toml:4:65: key id 1 is already used in line 4
 4 | keys = [ { id = 1, file = "/etc/palisade/cluster.key" }, { id = 1, file = "/etc/palisade/new.key" } ]
   |                                                                 ^
-  fix: write another id for the new key
+  fix: choose another id for the new key
 "#,
     );
 }

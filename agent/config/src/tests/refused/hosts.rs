@@ -11,7 +11,7 @@ fn host_identity_must_be_valid_and_unique() {
 cluster.toml:36:6: host id 1 is already used in line 30
 36 | id = 1
    |      ^
-  fix: write another id for the newer host, since the older one must keep its id
+  fix: choose another id for the newer host, since the older one must keep its id
 "#,
     );
     assert_refused(
@@ -31,7 +31,7 @@ cluster.toml:36:6: host id 32 is out of range
 cluster.toml:37:8: host name `a` is already used in line 25
 37 | name = "a"
    |        ^^^
-  fix: write another name
+  fix: choose another name
 "#,
     );
     assert_refused(
@@ -71,7 +71,7 @@ cluster.toml:38:11: `00000000-0000-0000-0000-000000000000` is not a valid machin
 cluster.toml:33:10: link 10.77.1.1:7411 is already used in line 27
 33 | links = ["10.77.1.1:7411"]
    |          ^^^^^^^^^^^^^^^^
-  fix: write another address or port
+  fix: choose another address or port
 "#,
     );
     assert_refused(
@@ -120,7 +120,7 @@ fn operator_names_and_keys_must_be_unique() {
     );
     let rsa_key_error = outcome_with(&anna.replace("ssh-ed25519 ", "ssh-rsa "));
     assert!(
-        rsa_key_error.contains("the key is not a valid Ed25519 public key of OpenSSH")
+        rsa_key_error.contains("the key is not a valid OpenSSH Ed25519 public key")
             && rsa_key_error.contains("ssh-keygen"),
         "{rsa_key_error}"
     );

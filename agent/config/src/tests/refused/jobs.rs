@@ -15,7 +15,7 @@ fn invalid_channels_drills_and_plans_are_rejected_with_a_hint() {
         (channel("webhook = { url = \"file:///s3cret\" }"), "is not a valid URL"),
         (channel("webhook = { url = \"https://u:s3cret@chat/\" }"), "`url` contains a login"),
         ("[drills]\nhours = \"2-4\"".to_owned(), "`2-4` is not a valid range of hours"),
-        ("[drills]\nevery = \"30d\"".to_owned(), "a schedule of drills needs `hours`"),
+        ("[drills]\nevery = \"30d\"".to_owned(), "a drill schedule needs `hours`"),
         ("[drills]\nkinds = [\"host\"]".to_owned(), "need a schedule"),
         (step(""), "plan `x` has 0 steps"),
         (step("{ stop = \"bd\" }"), "`bd`"),

@@ -67,7 +67,7 @@ fn contradictory_timeouts_are_refused_with_the_inequality() {
 cluster.toml:7:9: timing.lease (1 s) must be at least 4*timing.heartbeat = 1200 ms
 7 | lease = "1s"
   |         ^^^^
-  fix: change one of the two time-outs in each condition that this message lists
+  fix: change one of the two timeouts in each condition that this message lists
 "#,
     );
     assert_refused(
@@ -77,7 +77,7 @@ cluster.toml:7:9: timing.lease (1 s) must be at least 4*timing.heartbeat = 1200 
 cluster.toml:8:11: timing.suspect (1 s) must be at least timing.lease*(1+drift), rounded up = 1011 ms
 8 | suspect = "1s"
   |           ^^^^
-  fix: change one of the two time-outs in each condition that this message lists
+  fix: change one of the two timeouts in each condition that this message lists
 "#,
     );
     assert_refused(
@@ -89,7 +89,7 @@ cluster.toml:9:15: timing.rejoin_hold (1 s) must be more than timing.suspect = 1
   |               ^^^^
   and: timing.rejoin_hold (1 s) must be at least the deadline of device `bmc-a` = 4 s (line 9)
   and: timing.rejoin_hold (1 s) must be at least the deadline of device `bmc-b` = 4 s (line 9)
-  fix: change one of the two time-outs in each condition that this message lists
+  fix: change one of the two timeouts in each condition that this message lists
 "#,
     );
     assert_refused(
@@ -99,7 +99,7 @@ cluster.toml:9:15: timing.rejoin_hold (1 s) must be more than timing.suspect = 1
 cluster.toml:9:9: the sum of timing.grace and the 5 s for killing the workloads (13 s) must be less than watchdog.timeout = 10 s
 9 | grace = "8s"
   |         ^^^^
-  fix: change one of the two time-outs in each condition that this message lists
+  fix: change one of the two timeouts in each condition that this message lists
 "#,
     );
     assert_refused(
@@ -111,7 +111,7 @@ cluster.toml:13:11: watchdog.timeout (4 s) must be at least 5*timing.lease = 5 s
    |           ^^^^
   and: the sum of timing.grace and the 5 s for killing the workloads (8 s) must be less than watchdog.timeout = 4 s (line 9)
   and: timing.restart_hold (5 s) must be less than watchdog.timeout = 4 s (line 13)
-  fix: change one of the two time-outs in each condition that this message lists
+  fix: change one of the two timeouts in each condition that this message lists
 "#,
     );
     assert_refused(
@@ -121,7 +121,7 @@ cluster.toml:13:11: watchdog.timeout (4 s) must be at least 5*timing.lease = 5 s
 cluster.toml:9:16: timing.restart_hold (10 s) must be less than watchdog.timeout = 10 s
 9 | restart_hold = "10s"
   |                ^^^^^
-  fix: change one of the two time-outs in each condition that this message lists
+  fix: change one of the two timeouts in each condition that this message lists
 "#,
     );
     assert_refused(
@@ -131,7 +131,7 @@ cluster.toml:9:16: timing.restart_hold (10 s) must be less than watchdog.timeout
 cluster.toml:9:21: timing.broker_round_trip (500 ms) must be less than timing.lease/2 = 500 ms
 9 | broker_round_trip = "500ms"
   |                     ^^^^^^^
-  fix: change one of the two time-outs in each condition that this message lists
+  fix: change one of the two timeouts in each condition that this message lists
 "#,
     );
     assert_refused(
@@ -141,7 +141,7 @@ cluster.toml:9:21: timing.broker_round_trip (500 ms) must be less than timing.le
 cluster.toml:49:12: device `bmc-a`: deadline*retries (21 s) must be less than timing.order_deadline = 20 s
 49 | deadline = "7s"
    |            ^^^^
-  fix: change one of the two time-outs in each condition that this message lists
+  fix: change one of the two timeouts in each condition that this message lists
 "#,
     );
     assert_refused(
@@ -151,7 +151,7 @@ cluster.toml:49:12: device `bmc-a`: deadline*retries (21 s) must be less than ti
 cluster.toml:49:12: timing.rejoin_hold (10 s) must be at least the deadline of device `bmc-a` = 11 s
 49 | deadline = "11s"
    |            ^^^^^
-  fix: change one of the two time-outs in each condition that this message lists
+  fix: change one of the two timeouts in each condition that this message lists
 "#,
     );
     assert_refused(
@@ -162,7 +162,7 @@ cluster.toml:49:12: device `bmc-a`: deadline*retries (12 s) must be less than ti
 49 | deadline = "4s"
    |            ^^^^
   and: device `bmc-b`: deadline*retries (12 s) must be less than timing.order_deadline = 12 s (line 52)
-  fix: change one of the two time-outs in each condition that this message lists
+  fix: change one of the two timeouts in each condition that this message lists
 "#,
     );
 }

@@ -13,7 +13,7 @@ fn invalid_workload_settings_are_rejected() {
 cluster.toml:73:6: workload id 1 is already used in line 66
 73 | id = 1
    |      ^
-  fix: write another id for the newer workload, since the older workload may be running with this id
+  fix: choose another id for the newer workload, since the older workload may be running with this id
 "#,
     );
     assert_refused(
@@ -33,7 +33,7 @@ cluster.toml:66:6: workload id 256 is out of range
 cluster.toml:74:8: workload `db` is already used in line 67
 74 | name = "db"
    |        ^^^^
-  fix: write another name
+  fix: choose another name
 "#,
     );
     assert_refused(
@@ -53,7 +53,7 @@ cluster.toml:68:15: there is no host `z`
 cluster.toml:68:15: host `b` is already used in line 68
 68 | hosts = ["b", "b"]
    |               ^^^
-  fix: write each host once
+  fix: list each host only once
 "#,
     );
     assert_refused(
@@ -105,7 +105,7 @@ cluster.toml:69:16: workload `dns` waits for itself, because of `start_after`
 cluster.toml:67:8: workload `dns` needs exactly one of {}
 67 | name = "dns"
    |        ^^^^^
-  fix: write exactly one of the settings that define how the workload is started. To combine several of these settings, write them into `parts`
+  fix: write exactly one of the settings that define how the workload is started. To combine several of these settings, list them in `parts`
 "#,
             kinds.join(", ")
         ),
@@ -127,7 +127,7 @@ cluster.toml:70:8: `dns` is not a valid service unit
 cluster.toml:82:9: `db` is not an absolute path
 82 | stop = ["db", "stop"]
    |         ^^^^
-  fix: write the whole path, beginning with a slash
+  fix: write the full path, beginning with a slash
 "#,
     );
     assert_refused(
@@ -147,7 +147,7 @@ cluster.toml:82:8: the command is empty
 cluster.toml:63:8: `srv` is not an absolute path
 63 | path = "srv"
    |        ^^^^^
-  fix: write the whole path, beginning with a slash
+  fix: write the full path, beginning with a slash
 "#,
     );
 }
@@ -193,7 +193,7 @@ fn replication_settings_are_validated() {
         ),
         (
             text(2, &[workload(0, 2, "systemd = \"x.service\"\nreads_from = \"w0\"")]),
-            "workload `w0` reads from `w0`, which has no part `postgres`",
+            "workload `w0` reads from `w0`, which has no `postgres` part",
         ),
         (
             text(
@@ -203,7 +203,7 @@ fn replication_settings_are_validated() {
                     workload(1, 2, "systemd = \"x.service\"\nreads_from = \"w0\""),
                 ],
             ),
-            "workload `w1` reads from `w0`, of which host",
+            "workload `w1` reads from `w0`, which has no replica on host",
         ),
         (
             text(2, &[workload(0, 2, "postgres = \"15/main\"\nmax_loss = \"soon\"")]),
