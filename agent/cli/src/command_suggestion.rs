@@ -7,13 +7,15 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, Error};
 use palisade_config::closest_names;
 
+use crate::help::preferred_name;
+
 /// Each entry has a comma-separated list of commands from other cluster software, and a tip on Palisade's
 /// equivalent.
 const FOREIGN_COMMAND_TIPS: [(&str, &str); 19] = [
-    ("reset,teardown,uninit,deinit", "to take the cluster apart and start over, run `palisade destroy`"),
+    ("reset,teardown,uninit,deinit", "to remove the cluster and start over, run `palisade destroy`"),
     (
         "stop,disable",
-        "to stop a workload, run `palisade workload stop NAME`. To take a host out, run `palisade maintenance on HOST`",
+        "to stop a workload, run `palisade workload stop NAME`. To take a host out of the cluster, run `palisade maintenance on HOST`",
     ),
     ("enable", "to start a workload, run `palisade workload start NAME`"),
     (
@@ -22,7 +24,7 @@ const FOREIGN_COMMAND_TIPS: [(&str, &str); 19] = [
     ),
     (
         "log,logs,events,history,journal",
-        "`palisade why` lists the incidents in the audit log. `journalctl -u palisade` shows the agent's log",
+        "to list recent incidents, run `palisade why`. For the agent's log, run `journalctl -u palisade`",
     ),
     ("standby,evacuate,host standby", "to move all workloads off a host, run `palisade host drain HOST`"),
     ("unstandby,host unstandby", "to let a host run workloads again, run `palisade host undrain HOST`"),
@@ -36,7 +38,7 @@ const FOREIGN_COMMAND_TIPS: [(&str, &str); 19] = [
     ),
     (
         "alarm,alarms,alerts,state,show,cluster,quorum,witness,host status,workload status",
-        "`palisade status` shows the cluster and its alarms",
+        "to see the state of the cluster and its alarms, run `palisade status`",
     ),
     (
         "resource,resources,service,services",
@@ -44,16 +46,16 @@ const FOREIGN_COMMAND_TIPS: [(&str, &str); 19] = [
     ),
     (
         "migrate,promote,relocate,guest migrate,guest move,workload migrate,workload failover,replica promote",
-        "to move a workload to another host, run `palisade failover NAME --to HOST`",
+        "to move a workload to another host, run `palisade workload move NAME --to HOST`",
     ),
-    ("reboot,host reboot", "`palisade status --before-reboot HOST` says whether it is safe to reboot a host"),
-    ("snapshots,backup snapshots", "`palisade backup list NAME` lists the snapshots of a backup"),
+    ("reboot,host reboot", "to check whether a host can be rebooted safely, run `palisade status --before-reboot HOST`"),
+    ("snapshots,backup snapshots", "to list the snapshots of a backup, run `palisade backup list NAME`"),
     (
         "workload logs,workload reload",
         "use `journalctl -u UNIT` or `systemctl reload UNIT` on the host that runs the workload",
     ),
     ("vm,vms", "for virtual machines, see `palisade guest`"),
-    ("vip,ip", "`palisade address list` shows the virtual IPs"),
+    ("vip,ip", "to list the virtual IPs, run `palisade address list`"),
     ("reinit,replica reinit", "to rebuild a replica, run `palisade replica rebuild NAME HOST`"),
     (
         "stonith,host fence",
@@ -85,6 +87,7 @@ pub(crate) fn add_suggestions(mut error: Error, root: Command, arguments: &[Stri
         command = subcommand;
         path += &format!("{subcommand} ");
     }
+    let group = path.clone();
     path += &name;
     if let Some((_, tip)) = FOREIGN_COMMAND_TIPS
         .iter()
@@ -92,7 +95,15 @@ pub(crate) fn add_suggestions(mut error: Error, root: Command, arguments: &[Stri
     {
         return with_tip(error, (*tip).to_owned());
     }
-    let suggestions = similar_commands(command, &name);
+    let mut suggestions: Vec<String> = Vec::new();
+    for similar in similar_commands(command, &name) {
+        // Suggest the name that the help shows, unless that command belongs to another group.
+        let path = format!("{group}{similar}");
+        let suggestion = preferred_name(&path).strip_prefix(&group).unwrap_or(&similar).to_owned();
+        if !suggestions.contains(&suggestion) {
+            suggestions.push(suggestion);
+        }
+    }
     if !suggestions.is_empty() {
         drop(error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(suggestions)));
     }
@@ -162,7 +173,9 @@ mod tests {
             ("workload mvoe db", "'move'"),
             ("check confg", "'config'"),
             ("stat", "'status'"),
-            ("nodes", "'node'"),
+            ("nodes", "'host'"),
+            ("swichover db", "'workload move'"),
+            ("backup porve db", "'test'"),
             ("move db", "'workload move'"),
             ("restart db", "'workload restart'"),
             ("drain b", "'host drain'"),

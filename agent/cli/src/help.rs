@@ -1,68 +1,143 @@
-//! Groups the commands in `palisade --help` under headings. clap supports headings only for options, so this
-//! module renders the list of commands itself.
+//! The help of `palisade`: a front page that fits on one screen, and the full list in `palisade help --all`.
+//!
+//! clap supports headings only for options, so this module renders the lists of commands itself. It also
+//! hides the second names of commands. They still work, and the man pages and completions still have them.
 
-use clap::Command;
+use std::ffi::OsString;
 
-use crate::commands::HELP_SECTIONS;
-use crate::terminal::wrap;
+use clap::{Arg, ArgAction, Command, CommandFactory as _};
+
+use crate::commands::{COMMON_COMMANDS, CommandLine, HELP_SECTIONS, SYNONYMS};
+use crate::terminal::{DEFAULT_COLUMNS, wrap};
 
 const NAME_WIDTH: usize = 13;
-const TEXT_WIDTH: usize = 84;
+const TEXT_WIDTH: usize = DEFAULT_COLUMNS - NAME_WIDTH - 2;
+const MANUAL_HINT: &str = "The manual is in /usr/share/doc/palisade/manual";
 
-/// Replaces the help template of `root` with one that lists each command, with the first sentence of its
-/// description, under a heading from [`HELP_SECTIONS`].
-pub(crate) fn group_by_task(root: Command) -> Command {
-    let mut list = String::new();
+/// Returns the parser of the command line. Its help lists each command under one name.
+pub(crate) fn parser() -> Command {
+    hide_synonyms(CommandLine::command(), "").override_help(front_page())
+}
+
+/// Returns all commands with all their names, for the man pages and the completions.
+pub(crate) fn complete_definition() -> Command {
+    let mut root = CommandLine::command();
+    // This adds the command `help`, and gives each subcommand its full name, such as `palisade-audit-verify`.
+    root.build();
+    let all = Arg::new("all").long("all").action(ArgAction::SetTrue).num_args(0).help("List all commands");
+    root.mut_subcommand("help", |help| help.arg(all))
+}
+
+/// Whether `arguments` ask for [`all_commands_page`]. clap's own `help` command accepts no options.
+pub(crate) fn asks_for_all_commands(arguments: &[OsString]) -> bool {
+    matches!(arguments, [help, all] if (help == "help" || help == "--help" || help == "-h") && all == "--all")
+}
+
+/// Returns the name under which the help lists `command`, such as `host` for `node`.
+pub(crate) fn preferred_name(command: &str) -> &str {
+    SYNONYMS.iter().find(|(synonym, _)| *synonym == command).map_or(command, |(_, preferred)| preferred)
+}
+
+/// Hides the [`SYNONYMS`] among the subcommands of `group`. `prefix` is the group's name followed by a space,
+/// or empty for the top level.
+fn hide_synonyms(group: Command, prefix: &str) -> Command {
+    group.mut_subcommands(|mut command| {
+        let path = format!("{prefix}{}", command.get_name());
+        if preferred_name(&path) != path {
+            command = command.hide(true);
+        }
+        // clap cannot hide an existing alias, so the aliases are removed and then added as hidden ones.
+        let aliases: Vec<&'static str> = SYNONYMS
+            .iter()
+            .filter_map(|(synonym, _)| synonym.strip_prefix(prefix))
+            .filter(|name| command.get_all_aliases().any(|alias| alias == *name))
+            .collect();
+        if !aliases.is_empty() {
+            command = command.alias(None).aliases(aliases);
+        }
+        hide_synonyms(command, &format!("{path} "))
+    })
+}
+
+fn front_page() -> String {
+    let root = CommandLine::command();
+    let commands: String =
+        COMMON_COMMANDS.iter().filter_map(|name| root.find_subcommand(name)).map(format_entry).collect();
+    format!(
+        "{}\nCommon commands:\n{commands}\n\
+         Run `palisade help --all` to list all commands, or `palisade help COMMAND` for\n\
+         options and examples. {MANUAL_HINT}\n",
+        format_introduction(&root)
+    )
+}
+
+/// Lists all commands under the headings of [`HELP_SECTIONS`].
+pub(crate) fn all_commands_page() -> String {
+    let root = parser();
+    let mut page = format_introduction(&root);
     for command in root.get_subcommands().filter(|command| !command.is_hide_set()) {
-        if let Some((_, heading)) =
-            HELP_SECTIONS.iter().find(|(first_command, _)| *first_command == command.get_name())
-        {
-            list += &format!("\n{heading}:\n");
+        if let Some((_, heading)) = HELP_SECTIONS.iter().find(|(first, _)| *first == command.get_name()) {
+            page += &format!("\n{heading}:\n");
         }
-        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-        let mut name = command.get_name();
-        for line in wrap(about.split(". ").next().unwrap_or_default(), TEXT_WIDTH) {
-            // Only the first line of a wrapped description shows the command's name.
-            list += &format!("  {:NAME_WIDTH$}{}\n", std::mem::take(&mut name), line.trim_start());
-        }
+        page += &format_entry(command);
     }
-    root.help_template(format!(
-        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n{list}\nOptions:\n{{options}}\n\n\
-         Add --help to a command to see its options and examples. The manual is in /usr/share/doc/palisade/manual"
-    ))
+    format!(
+        "{page}\nOptions:\n  -h, --help     Print help\n  -V, --version  Print version\n\n\
+         Run `palisade help COMMAND` for options and examples.\n{MANUAL_HINT}\n"
+    )
+}
+
+fn format_introduction(root: &Command) -> String {
+    let about = root.get_about().map(ToString::to_string).unwrap_or_default();
+    format!("{}\n\nUsage: palisade <COMMAND>\n", wrap(&about, DEFAULT_COLUMNS).join("\n"))
+}
+
+/// Formats the name of `command` with the first sentence of its description.
+fn format_entry(command: &Command) -> String {
+    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    let mut entry = String::new();
+    let mut name = command.get_name();
+    for line in wrap(about.split(". ").next().unwrap_or_default(), TEXT_WIDTH) {
+        // Only the first line of a wrapped description shows the command's name.
+        entry += &format!("  {:NAME_WIDTH$}{line}\n", std::mem::take(&mut name));
+    }
+    entry
 }
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
-    use crate::commands::CommandLine;
 
     #[test]
-    fn visible_commands_are_listed_under_their_headings() {
-        let help = group_by_task(CommandLine::command()).render_help().to_string();
-        for (first, task) in HELP_SECTIONS {
-            assert!(help.contains(&format!("\n\n{task}:\n  {first} ")), "{task}: {help}");
+    fn full_list_has_each_command_once_under_its_heading() {
+        let help = all_commands_page();
+        for (first, heading) in HELP_SECTIONS {
+            assert!(help.contains(&format!("\n\n{heading}:\n  {first} ")), "{heading}: {help}");
         }
         for command in CommandLine::command().get_subcommands() {
-            assert_eq!(
-                help.contains(&format!("\n  {} ", command.get_name())),
-                !command.is_hide_set(),
-                "{help}"
-            );
+            let name = command.get_name();
+            let is_listed = !command.is_hide_set() && preferred_name(name) == name;
+            assert_eq!(help.matches(&format!("\n  {name} ")).count(), usize::from(is_listed), "{name}: {help}");
         }
+        assert!(help.lines().all(|line| line.len() <= DEFAULT_COLUMNS), "{help}");
     }
 
     #[test]
-    fn the_first_screen_has_only_everyday_commands() {
-        let help = group_by_task(CommandLine::command()).render_help().to_string();
-        let lines = help.lines().take(crate::terminal::DEFAULT_ROWS);
-        let names: Vec<&str> = lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next()).collect();
-        assert_eq!(
-            names.join(" "),
-            "status why workload failover failback guest replica backup restore host maintenance push fence unfence confirm"
-        );
+    fn front_page_lists_the_common_commands() {
+        let help = front_page();
+        let names: Vec<&str> =
+            help.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next()).collect();
+        assert_eq!(names, COMMON_COMMANDS, "{help}");
+    }
+
+    #[test]
+    fn no_command_shows_an_alias() {
+        let root = parser();
+        let mut commands = vec![&root];
+        while let Some(command) = commands.pop() {
+            assert_eq!(command.get_visible_aliases().next(), None, "add it to SYNONYMS");
+            commands.extend(command.get_subcommands());
+        }
     }
 
     #[test]

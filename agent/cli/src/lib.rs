@@ -72,6 +72,10 @@ pub fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();
     let result = match internal_commands::run(&arguments) {
         Some(result) => result.map_err(command::CommandError::from),
+        None if help::asks_for_all_commands(&arguments) => {
+            command::print(&help::all_commands_page());
+            Ok(ExitCode::SUCCESS)
+        }
         None => run_command(),
     };
     result.unwrap_or_else(|error| {
@@ -83,7 +87,7 @@ pub fn main() -> ExitCode {
 }
 
 fn run_command() -> command::CommandResult {
-    let matches = help::group_by_task(commands::CommandLine::command()).try_get_matches();
+    let matches = help::parser().try_get_matches();
     match matches.and_then(|matches| commands::CommandLine::from_arg_matches(&matches)) {
         Ok(command_line) => command_line.command.run(),
         Err(error) => {

@@ -2,11 +2,11 @@
 
 use std::process::ExitCode;
 
-use clap::{Args, CommandFactory};
+use clap::Args;
 use clap_complete::Shell;
 
-use super::CommandLine;
 use crate::command::{CommandResult, print};
+use crate::help;
 
 /// Print the completion script of a shell. In bash, use it with `source <(palisade completions bash)`.
 #[derive(Debug, Args)]
@@ -18,7 +18,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> CommandResult {
     let mut script = Vec::new();
-    clap_complete::generate(options.shell, &mut CommandLine::command(), "palisade", &mut script);
+    clap_complete::generate(options.shell, &mut help::complete_definition(), "palisade", &mut script);
     print(&String::from_utf8_lossy(&script));
     Ok(ExitCode::SUCCESS)
 }

@@ -5,12 +5,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::{Args, Command, CommandFactory};
+use clap::{Args, Command};
 use palisade_config::reference::{self, Setting};
 use roff::{Roff, bold, italic, roman};
 
-use super::CommandLine;
 use crate::command::{CommandResult, io_error, print};
+use crate::help;
 
 /// Write the manual pages into a directory. To read them, run `man -l DIR/palisade.1`.
 #[derive(Debug, Args)]
@@ -27,9 +27,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
 fn write_pages(dir: &Path) -> CommandResult {
     fs::create_dir_all(dir).map_err(|error| io_error(dir.display(), &error))?;
 
-    let mut program = CommandLine::command();
-    // This gives each subcommand its full page name, such as `palisade-audit-verify`.
-    program.build();
+    let program = help::complete_definition();
     let mut commands = Vec::new();
     collect_commands(&program, &mut commands);
     for command in &commands {

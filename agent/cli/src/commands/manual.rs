@@ -6,7 +6,6 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use clap::CommandFactory;
 use palisade_config::order::OrderAccess;
 use palisade_config::{OrderKind, reference};
 
@@ -23,7 +22,7 @@ fn commands_page() -> String {
         "# Commands\n\n`palisade help COMMAND` and `man palisade-COMMAND` explain each option.\n\n\
                     | command | subcommands | what it does |\n|---|---|---|\n"
             .to_owned();
-    for command in CommandLine::command().get_subcommands().filter(|command| !command.is_hide_set()) {
+    for command in crate::help::parser().get_subcommands().filter(|command| !command.is_hide_set()) {
         if let Some((_, heading)) = HELP_SECTIONS.iter().find(|(first, _)| *first == command.get_name()) {
             writeln!(page, "| **{heading}** | | |").unwrap();
         }
@@ -34,22 +33,24 @@ fn commands_page() -> String {
                 .map(clap::Command::get_name),
         );
         let about = command.get_about().unwrap().to_string();
-        let names = code_list(command.get_name_and_visible_aliases());
-        writeln!(page, "| {names} | {subcommands} | {} |", about.split(". ").next().unwrap()).unwrap();
+        let name = command.get_name();
+        writeln!(page, "| `{name}` | {subcommands} | {} |", about.split(". ").next().unwrap()).unwrap();
     }
+    let synonyms = SYNONYMS.map(|(synonym, preferred)| format!("`{synonym}` for `{preferred}`"));
+    writeln!(page, "\nThese names also work: {}.", synonyms.join(", ")).unwrap();
     let signed = OrderKind::available_from(OrderAccess::Broker);
     let web_only =
         OrderKind::available_from(OrderAccess::WebPage).into_iter().filter(|order| !signed.contains(order));
     write!(
         page,
         "\n## Remote actions\n\nThese actions are available as [signed commands](operations.md#signed-commands), and in [the web UI and the API](web-ui-and-api.md#actions): {}.\n\n\
-         The web UI and the API of a host also take {}. `two_operators` can name each of these actions.\n\n## Kinds\n\n",
+         The web UI and the API of a host also accept {}. `two_operators` can name each of these actions.\n\n## Kinds\n\n",
         code_list(signed.iter().map(|(name, _)| *name)),
         code_list(web_only.map(|(name, _)| name)),
     )
     .unwrap();
     for (what, names) in reference::kinds() {
-        writeln!(page, "- Of {what}: {}.", code_list(names)).unwrap();
+        writeln!(page, "- Kinds of {what}: {}.", code_list(names)).unwrap();
     }
     page
 }
@@ -71,7 +72,7 @@ fn generated_reference_pages_are_up_to_date() {
         let path = Path::new(MANUAL_DIR).join("reference").join(name);
         if std::fs::read_to_string(&path).ok().as_ref() != Some(&text) {
             std::fs::write(&path, text).unwrap();
-            panic!("{} was outdated, and is written anew: commit it", path.display());
+            panic!("{} was out of date, and has been regenerated: commit it", path.display());
         }
     }
 }

@@ -52,15 +52,33 @@ commands! {
     DrbdFencePeer(drbd_fence_peer),
 }
 
-/// The sections of `--help`, each as the name of its first command and its heading.
+/// The commands that `palisade --help` lists. Each has one line, and the page has to fit into 24 lines.
+pub(super) const COMMON_COMMANDS: [&str; 13] = [
+    "init", "status", "why", "workload", "guest", "replica", "backup", "restore", "host", "push", "fence",
+    "confirm", "web",
+];
+
+/// The second names of commands, each with the name that the help shows instead.
+pub(super) const SYNONYMS: [(&str, &str); 8] = [
+    ("failover", "workload move"),
+    ("switchover", "workload move"),
+    ("workload home", "failback"),
+    ("backup restore", "restore"),
+    ("backup prove", "backup test"),
+    ("copy", "replica"),
+    ("node", "host"),
+    ("drill list", "drill report"),
+];
+
+/// The sections of `palisade help --all`, each as the name of its first command and its heading.
 pub(super) const HELP_SECTIONS: [(&str, &str); 7] = [
-    ("status", "Every day"),
+    ("status", "Daily work"),
     ("host", "Planned work"),
     ("fence", "Incidents"),
     ("init", "Set up a cluster"),
     ("site", "Sites, drills and runbooks"),
-    ("address", "Less often"),
-    ("agent", "For the system"),
+    ("address", "Advanced"),
+    ("agent", "System"),
 ];
 
 /// High availability and disaster recovery for small clusters: failover with fencing, replicated data, backups and drills.

@@ -263,9 +263,9 @@ fn check_quoted_commands(path: &Path) -> usize {
             .skip(1)
             .try_fold(CommandLine::command(), |parent, word| find_subcommand(&parent, word));
         // A message may mention a subcommand without its arguments. `keep-copy` and `keep-guests` are
-        // internal commands with a separate parser.
+        // internal commands with a separate parser, and clap reports `help` as an error.
         if exact_subcommand.is_none()
-            && !matches!(words[..], [_, "keep-copy" | "keep-guests"])
+            && !matches!(words[..], [_, "keep-copy" | "keep-guests"] | [_, "help", ..])
             && let Err(error) = CommandLine::try_parse_from(&words)
         {
             panic!("{}: `{command}`: {error}", path.display());

@@ -25,6 +25,7 @@ mod completions;
 #[path = "../../../../fencing/devices/tests/peers/configured.rs"]
 mod configured;
 mod fence_direct;
+mod help;
 mod keep_drbd;
 mod restore;
 mod watch;
