@@ -39,9 +39,10 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show for each virtual IP which host has it, since when, and when that host last announced it to the network.
+    /// List the virtual IPs and the hosts that hold them.
     ///
-    /// Only the host that has a virtual IP knows the times, so this host asks it.
+    /// The list also shows how long each host has held its address, and when it last announced it to the
+    /// network. These times are fetched from that host.
     List {
         /// Print JSON.
         #[arg(long)]

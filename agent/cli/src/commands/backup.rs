@@ -20,7 +20,7 @@ commands! {
 
 /// Manage backups and restore tests.
 #[derive(Debug, Args)]
-#[command(after_help = examples!("backup list", "backup run shop", "backup test shop"))]
+#[command(after_help = examples!("backup list", "backup run shop", "backup test shop", "restore shop"))]
 pub(crate) struct Options {
     #[command(subcommand)]
     command: Command,

@@ -11,7 +11,7 @@ commands! {
     Watchdog(watchdog),
 }
 
-/// Check the configuration, the fence devices, the hardware or its watchdog.
+/// Check the configuration, fence devices, hardware or watchdog.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("check config", "check fences"))]
 pub(crate) struct Options {

@@ -8,10 +8,12 @@ use clap_complete::Shell;
 use crate::command::{CommandResult, print};
 use crate::help;
 
-/// Print the completion script of a shell. In bash, use it with `source <(palisade completions bash)`.
+/// Print a shell completion script.
+///
+/// In bash, load it with `source <(palisade completions bash)`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The shell for which the completion script is printed.
+    /// The shell to generate the script for.
     #[arg(value_enum)]
     shell: Shell,
 }

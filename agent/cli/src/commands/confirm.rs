@@ -24,10 +24,11 @@ use crate::signature::sign;
 /// A host whose last heartbeat is older than this is not asked for its status.
 const MAX_HEARTBEAT_AGE: Duration = Duration::from_secs(5);
 
-/// Confirm that a host or site is off, after you have checked it. Its workloads then fail over.
+/// Confirm that a host or site is off, so its workloads fail over.
 ///
-/// The agent first reads the host's power devices, and rejects the command if one of them reports `on`. A device that does not answer
-/// within 4 s is ignored. This command never switches power: `palisade fence` does that.
+/// Run this command only after you have checked for yourself. The agent first queries the host's power
+/// devices, and rejects the command if any of them reports `on`. A device that does not respond within 4 s is
+/// ignored. This command never powers anything off: use `palisade fence` for that.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("confirm b --checked 'both power cords are out'"))]
 pub(crate) struct Options {
@@ -40,7 +41,7 @@ pub(crate) struct Options {
     /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     reason: String,
-    /// Skip the confirmation, in which you type the name of the host or site.
+    /// Do not ask you to type the name of the host or site.
     #[arg(long)]
     yes: bool,
     /// What you checked yourself, such as "both power cords are out". It becomes part of your statement that the host is off.
@@ -49,8 +50,8 @@ pub(crate) struct Options {
     /// Confirm even if a power device reports `on`, as a PDU does after the power cords are pulled. The audit log records this.
     #[arg(long)]
     even_if_on: bool,
-    /// Your private Ed25519 key, or the public key if ssh-agent or a token holds the private one. Required if the configuration has an
-    /// `[[operator]]`.
+    /// Your private Ed25519 key, or the public key if the private key is in ssh-agent or on a token. Required
+    /// if the configuration has an `[[operator]]`.
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
 }

@@ -24,10 +24,13 @@ use crate::this_host::{
 };
 use crate::{bmc_login, draft};
 
-/// Print this host's `[[host]]` and `[[device]]` tables, to copy into cluster.toml.
+/// Print this host's settings, to paste into cluster.toml.
+///
+/// The output has its `[[host]]` and `[[device]]` tables.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Addresses of other hosts: `links` are then the addresses of this host that reach them.
+    /// Addresses of other hosts. If given, `links` lists only the local addresses that are used to reach
+    /// them.
     peers: Vec<IpAddr>,
     /// The host's id, which must be unique in the cluster.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=31))]
@@ -35,7 +38,8 @@ pub(crate) struct Options {
     /// The host's name in the configuration. By default, the host name of this machine.
     #[arg(long)]
     name: Option<String>,
-    /// Also make the account `palisade` in this host's BMC, write its new password to /etc/palisade/bmc-NAME.pass, and test the account.
+    /// Also create and test the account `palisade` in this host's BMC, and save its password in
+    /// /etc/palisade/bmc-NAME.pass.
     #[arg(long)]
     make_login: bool,
 }

@@ -33,17 +33,19 @@ const AUDIT_REASON: &str = "the cluster is destroyed";
 /// interrupted, fencing resumes by itself after this time.
 const DISARM_DURATION_MS: u64 = 30 * 60 * 1000;
 
-/// Take the cluster apart, to start over with `palisade init`. The data of the workloads stays.
+/// Remove the cluster, but keep the data of its workloads.
 ///
-/// Run this command with sudo, or as root, on one of the hosts. After one question, it stops all workloads and agents, and removes the
-/// configuration, the keys and root's logins between the hosts. If the command is interrupted, run it again.
+/// Run this command as root or with sudo on one of the hosts. After you confirm, it stops all workloads and
+/// agents, and removes the configuration, the keys, and root's ssh access between the hosts. You can then
+/// start over with `palisade init`. If the command is interrupted, run it again.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("destroy", "destroy --local"))]
 pub(crate) struct Options {
-    /// Change only this host, such as after `palisade host remove`, or if the other hosts no longer exist.
+    /// Clean up only this host, for example after `palisade host remove`, or if the other hosts no longer
+    /// exist.
     #[arg(long)]
     local: bool,
-    /// The witness host, as ssh reaches it. By default, the machine of the witness's broker.
+    /// The ssh destination of the witness. Defaults to the machine that runs the witness's broker.
     #[arg(long, value_name = "MACHINE", conflicts_with = "local")]
     witness: Option<String>,
     /// Do not ask for confirmation.

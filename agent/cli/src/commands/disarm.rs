@@ -20,19 +20,20 @@ use crate::{agent_socket, orders};
 const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Stop all automatic fencing for a while. Use this before work on the network.
+/// Suspend automatic fencing, for example during network work.
 ///
-/// Once all hosts have acknowledged it, they keep their workloads running without a quorum, and their watchdogs are stopped. No workload is
-/// restarted or moved for a failed check or probe. A host that fails meanwhile is fenced afterwards, and its workloads stay down until then.
+/// Once all hosts have acknowledged the command, they keep their workloads running even without quorum, and
+/// their watchdogs are stopped. Failed health checks and probes do not restart or move workloads. If a host
+/// fails in the meantime, its workloads stay down until fencing resumes and the host is fenced.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// How long automatic fencing stays stopped, such as 30min. At most 24h. Automatic fencing then resumes.
+    /// How long to suspend automatic fencing, such as 30min. At most 24h.
     #[arg(long = "for", value_name = "TIME", default_value = "1h")]
     length: String,
     /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     reason: String,
-    /// Do not ask for confirmation if the command takes protection away from workloads.
+    /// Do not ask for confirmation, even if workloads will be left unprotected.
     #[arg(long)]
     yes: bool,
 }

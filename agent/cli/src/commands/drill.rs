@@ -13,9 +13,9 @@ commands! {
     Report(report),
 }
 
-/// Run failover drills: cause a fault on purpose, and measure the recovery.
+/// Run failover drills: cause a fault, and measure the recovery.
 #[derive(Debug, Args)]
-#[command(after_help = examples!("drill workload web", "drill list"))]
+#[command(after_help = examples!("drill workload web", "drill report"))]
 pub(crate) struct Options {
     #[command(subcommand)]
     command: Command,

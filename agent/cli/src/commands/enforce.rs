@@ -14,13 +14,17 @@ use crate::config_files::load_config_with_text;
 use crate::hosts::{ConnectionPurpose, HostConnections, from_cluster};
 use crate::shadow_mode::enforce_fencing;
 
-/// End shadow mode, in which fences are only recorded, on all hosts. From then on, an unreachable host is powered off.
+/// End shadow mode on all hosts, and start fencing for real.
+///
+/// In shadow mode, fences are only recorded. After this command, an unreachable host is powered off.
+/// `palisade start` normally does this for you. To resume fencing after `palisade disarm`, use `palisade
+/// arm`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     reason: String,
-    /// Do not ask for confirmation if the command takes protection away from workloads.
+    /// Do not ask for confirmation, even if workloads will be left unprotected.
     #[arg(long)]
     yes: bool,
 }

@@ -17,9 +17,10 @@ use crate::config_files::{CONFIG_PATH, JOURNAL_PATH};
 use crate::order_effect::WaitOptions;
 use crate::orders::{self, FenceOrderOptions};
 
-/// Fence a host: power it off, and fail its workloads over. They start only after the host is confirmed off.
+/// Fence a host: power it off, and fail its workloads over.
 ///
-/// The command waits for that, and fails if the fence does. It also powers off and on a host that hangs in its shutdown.
+/// The workloads start elsewhere only after the host is confirmed off. The command waits for that, and fails
+/// if the fence fails. It also power-cycles a host that hangs while shutting down.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("fence b --dry-run", "fence b --reason 'it hangs'"))]
 pub(crate) struct Options {
@@ -28,18 +29,18 @@ pub(crate) struct Options {
     /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     reason: String,
-    /// Skip the confirmation, in which you type the host's name.
+    /// Do not ask you to type the host's name.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
     waiting: WaitOptions,
-    /// Only show the fence devices in their order, when each last worked, and which workloads would stop. Nothing is sent.
+    /// Only show which fence devices would be used, when each last worked, and which workloads would stop.
     #[arg(long, conflicts_with_all = ["reason", "yes", "no_wait"])]
     dry_run: bool,
-    /// Fence without an agent, using only the configuration. Rejected while this host's agent has a quorum.
+    /// Fence without an agent, using only the configuration. Rejected if this host's agent has quorum.
     ///
-    /// The fence devices are tried in their order, and the host counts as fenced once its power is reported as `off`. No workload is started
-    /// elsewhere.
+    /// The fence devices are tried in order, and the host counts as fenced once its power is reported as
+    /// `off`. No workload is started elsewhere.
     #[arg(long, conflicts_with_all = ["dry_run", "no_wait"])]
     direct: bool,
     /// Accept the risk of --direct: the other hosts may be a working cluster that needs the fenced host.
@@ -49,7 +50,7 @@ pub(crate) struct Options {
     /// /var/lib/palisade/journal-by-hand.
     #[arg(long, value_name = "DIR", default_value = JOURNAL_PATH)]
     journal: PathBuf,
-    /// The configuration, which only --dry-run and --direct read.
+    /// The configuration file. Only used with --dry-run and --direct.
     #[arg(long, value_name = "FILE", default_value = CONFIG_PATH)]
     config: PathBuf,
 }

@@ -23,16 +23,16 @@ const HEALTHY_PARTS_SHOWN: usize = 6;
 /// The width of the table's first two columns. The readings are wrapped to the rest of the terminal.
 const LABEL_COLUMNS_WIDTH: usize = 26;
 
-/// Show a host by its parts, such as power, cooling, memory and drives.
+/// Show a host's hardware health: power, cooling, memory and drives.
 ///
-/// Each host finds its parts by itself, and checks them regularly.
+/// Each host detects its components automatically, and checks them regularly.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 #[command(after_help = examples!("health b", "health accept b PS2-Status --reason 'one cord'"))]
 pub(crate) struct Options {
     /// The host's name in the configuration. By default, this host.
     host: Option<String>,
-    /// Show each sound part, also of a long list.
+    /// List every healthy component, even if there are many.
     #[arg(long)]
     all: bool,
     /// Print JSON.
@@ -44,12 +44,14 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Accept a known condition of a part, such as a second power cord that is not plugged in. Its alarm ends until the condition gets worse.
+    /// Acknowledge a known problem, such as an unplugged second power cord.
+    ///
+    /// Its alarm is cleared until the problem gets worse.
     #[command(after_help = examples!("health accept b PS2-Status --reason 'one cord'"))]
     Accept {
         /// The host's name in the configuration.
         host: String,
-        /// The part, as its alarm names it. `palisade health` shows it in square brackets.
+        /// The component, as named in its alarm. `palisade health` shows this name in square brackets.
         part: String,
         /// The reason, for the audit log.
         #[arg(long, value_name = "TEXT", default_value = NO_REASON)]

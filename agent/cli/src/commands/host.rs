@@ -32,7 +32,9 @@ enum Command {
     Replace(replace::Options),
     Remove(remove::Options),
     Drain(drain::Options),
-    /// Let the host run workloads again. `palisade failback` moves its workloads back.
+    /// Let a drained host run workloads again.
+    ///
+    /// To move its workloads back, run `palisade failback`.
     #[command(after_help = examples!("host undrain b"))]
     Undrain(ResumeHostOptions),
 }

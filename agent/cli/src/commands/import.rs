@@ -14,7 +14,7 @@ use crate::command::{CommandError, CommandResult, print, write_new_file};
 use crate::pacemaker::import::convert;
 use crate::pacemaker::import::input::{self, NOT_A_CIB_HINT};
 
-/// Convert the configuration of another cluster software.
+/// Convert the configuration of another cluster manager.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("import pacemaker cib.xml --out cluster.toml"))]
 pub(crate) struct Options {
@@ -24,10 +24,11 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Print a cluster.toml made from the configuration of a Pacemaker cluster. Changes nothing.
+    /// Convert a Pacemaker configuration to a cluster.toml, without changing the cluster.
     ///
-    /// Messages on standard error name everything that was left out or needs your attention. To move the cluster, run
-    /// `palisade init --from-pacemaker`, which fills in the values that a CIB lacks.
+    /// Anything that was left out or needs your attention is reported on standard error. To migrate the
+    /// cluster, run `palisade init --from-pacemaker` instead, which also fills in the values that a CIB
+    /// lacks.
     Pacemaker(ImportOptions),
 }
 
@@ -35,7 +36,7 @@ enum Command {
 struct ImportOptions {
     /// The CIB, as written by `pcs cluster cib`, `crm configure show xml` or `cibadmin --query`. `-` reads standard input.
     file: PathBuf,
-    /// The file for the configuration. An existing file is never overwritten. By default the configuration is printed.
+    /// Write the configuration to this file instead of printing it. An existing file is never overwritten.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
 }

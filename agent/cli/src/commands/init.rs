@@ -39,10 +39,14 @@ use crate::{keys, remote_tasks, terminal, this_host};
 const CLUSTER_KEY_PATH: &str = "/etc/palisade/cluster.key";
 const WITNESS_KEY_PATH: &str = "/etc/palisade/witness.key";
 
-/// Set up a cluster: write its configuration, make its keys, and copy both to every host. Starts nothing.
+/// Set up a new cluster.
 ///
-/// Run this command with sudo, or as root, on one of the hosts. It logs in to the other machines with ssh: as root if root has a key, and
-/// otherwise as you. It installs the packages that they lack, and names the ports that their firewalls block.
+/// The command writes the configuration, generates the keys, and copies both to every host. It does not start
+/// anything: run `palisade start` afterwards.
+///
+/// Run it as root or with sudo on one of the hosts. It logs in to the other machines with ssh, as root if
+/// root has a key, and otherwise as you. It installs missing packages, and reports ports that are blocked by
+/// firewalls.
 #[derive(Debug, Args)]
 #[command(after_help = examples!(
     "init shop a b --witness w --workload web=nginx.service",
@@ -53,46 +57,55 @@ const WITNESS_KEY_PATH: &str = "/etc/palisade/witness.key";
 pub(crate) struct Options {
     /// The cluster's name: 1 to 32 lower-case letters, digits and hyphens.
     name: String,
-    /// All hosts of the cluster, including this one, by the names that ssh uses.
+    /// The ssh destinations of all hosts, including this one.
     #[arg(required = true, value_name = "HOST", value_delimiter = ',')]
     hosts: Vec<String>,
     /// A workload's name and its systemd unit, such as db=db.service. The cluster runs the unit on one host at a time. May be repeated.
     #[arg(long, value_name = "NAME=UNIT", value_parser = parse_workload_option)]
     workload: Vec<(String, String)>,
-    /// The witness host, by the name that ssh uses. The witness decides which half continues if the hosts can no longer reach each
-    /// other. It gets an MQTT broker, and the package palisade-witness from this host's repository or from the current directory.
+    /// The ssh destination of the witness, which decides which half keeps running if the hosts lose contact
+    /// with each other.
+    ///
+    /// The command installs an MQTT broker there, and the palisade-witness package from this host's
+    /// repository or the current directory.
     #[arg(long, value_name = "HOST")]
     witness: Option<String>,
-    /// The user name with which the hosts log in to the witness's MQTT broker, if the broker requires a login. You are asked for the
+    /// The hosts' user name for the witness's MQTT broker, if it requires a login. You are prompted for the
     /// password.
     ///
-    /// The default is the user name in the witness's own configuration, or `palisade`. Without a terminal, the password is the first line of
-    /// standard input.
+    /// Defaults to the user name in the witness's own configuration, or `palisade`. Without a terminal, the
+    /// password is read from the first line of standard input.
     #[arg(long, value_name = "USER", requires = "witness")]
     broker_user: Option<String>,
-    /// The login to a host's BMC, such as a=admin@10.0.0.101. You are asked for the password. May be repeated.
+    /// The login for a host's BMC, such as a=admin@10.0.0.101. You are prompted for the password. May be
+    /// repeated.
     ///
-    /// For a BMC without IPMI over LAN, write https:// before the address: a=admin@https://10.0.0.101 uses Redfish. Without this option, the
-    /// host makes an account in its own BMC. Without a terminal, the passwords are read from standard input, one per line, in the order of
-    /// the hosts.
+    /// For a BMC without IPMI over LAN, prefix the address with https:// to use Redfish:
+    /// a=admin@https://10.0.0.101. Without this option, the host creates an account in its own BMC. Without a
+    /// terminal, the passwords are read from standard input, one per line, in the order of the hosts.
     #[arg(long, value_name = "HOST=USER@ADDRESS")]
     bmc: Vec<BmcOption>,
-    /// The hosts have no BMCs. They fail over by their watchdogs, after `palisade watchdog setup`, or by other fence devices.
+    /// The hosts have no BMCs. Failover then relies on other fence devices, or on watchdogs after `palisade
+    /// watchdog setup`.
     #[arg(long, conflicts_with = "bmc")]
     no_bmc: bool,
-    /// Take the fence devices, their passwords and the workloads from the Pacemaker on these hosts. It runs on until `palisade start`.
+    /// Import the fence devices, their passwords and the workloads from Pacemaker on these hosts. Pacemaker
+    /// keeps running until `palisade start`.
     #[arg(long, conflicts_with_all = ["workload", "no_bmc"])]
     from_pacemaker: bool,
-    /// One of two sites and its hosts, such as north=a,b. The site that is named first goes on if only the link between the sites breaks.
+    /// One of two sites and its hosts, such as north=a,b. If only the link between the sites fails, the first
+    /// site keeps running.
     #[arg(long, value_name = "SITE=HOST,...", requires = "witness")]
     site: Vec<SiteOption>,
     /// The BMCs can be reached only from their own site. `palisade start` then checks those of the other site.
     #[arg(long, requires = "site")]
     power_from_site: bool,
-    /// The hosts share two networks, and stay connected when any one switch fails. Two VLANs of one switch are not independent.
+    /// The hosts share two networks, and stay connected if any one switch fails. Two VLANs on one switch are
+    /// not independent.
     ///
-    /// A failover by the watchdog is then a minute faster, but an outage of all links kills the workloads after 3 s. Without this option,
-    /// you are asked. With --yes or without a terminal, the links do not count as independent.
+    /// Failover by watchdog is then a minute faster, but if all links fail, the workloads are killed after 3
+    /// s. Without this option, the command asks. With --yes or without a terminal, it assumes that the links
+    /// are not independent.
     #[arg(long)]
     independent_links: bool,
     /// Install the packages and the broker, and use every shared network, without asking. Firewalls and root's ssh keys stay as they are.

@@ -52,13 +52,13 @@ impl Kind {
     }
 }
 
-/// Make a cluster key or a witness key. With `witness`, also write the file that the witness host needs.
+/// Generate a cluster key or a witness key.
 ///
-/// The file for the witness host is written only if the configuration lists the key under `[witness]`. Each later call writes the
-/// file again.
+/// With `witness`, the command also writes the file that the witness needs, provided that the configuration
+/// lists the key under `[witness]`. Run it again to regenerate that file.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The kind of key to make.
+    /// The kind of key to generate.
     #[arg(value_enum, default_value_t = Kind::Cluster)]
     kind: Kind,
     /// The file for the key. An existing file is never overwritten.

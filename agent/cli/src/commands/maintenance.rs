@@ -9,7 +9,10 @@ use crate::command::{CommandResult, NO_REASON};
 use crate::order_effect::{OrderEffect, WaitOptions};
 use crate::orders::{self, ResumeHostOptions};
 
-/// Take a host out of the cluster while you work on it. Palisade does not fence the host or power it on meanwhile.
+/// Take a host out of the cluster while you work on it.
+///
+/// During maintenance, Palisade neither fences the host nor powers it on. To only move its workloads away,
+/// use `palisade host drain`.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("maintenance on b --for 2h", "maintenance off b"))]
 pub(crate) struct Options {
@@ -19,24 +22,29 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Start the maintenance: the host's workloads move away, and it leaves the cluster. You may then switch it on and off as you like.
+    /// Move a host's workloads away, and take it out of the cluster.
+    ///
+    /// You can then power it off and on freely.
     #[command(after_help = examples!("maintenance on b --for 2h --reason 'new mainboard'"))]
     On {
         /// The host's name in the configuration.
         host: String,
-        /// The planned time, such as 90min or 2days. At most 31days. Afterwards, the maintenance goes on, and an alarm reminds you of it.
+        /// The expected duration, such as 90min or 2days. At most 31days. After that, an alarm reminds you,
+        /// but maintenance continues.
         #[arg(long = "for", value_name = "TIME", default_value = "4h")]
         length: String,
         /// The reason, for the audit log.
         #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
         reason: String,
-        /// Do not ask for confirmation if the command takes protection away from workloads.
+        /// Do not ask for confirmation, even if workloads will be left unprotected.
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
         waiting: WaitOptions,
     },
-    /// End the maintenance. The host rejoins once its agent runs. Palisade does not power it on, and no workload moves back by itself.
+    /// End maintenance. The host rejoins once its agent is running.
+    ///
+    /// Palisade does not power the host on, and workloads do not move back automatically.
     Off(ResumeHostOptions),
 }
 

@@ -12,7 +12,9 @@ use roff::{Roff, bold, italic, roman};
 use crate::command::{CommandResult, io_error, print};
 use crate::help;
 
-/// Write the manual pages into a directory. To read them, run `man -l DIR/palisade.1`.
+/// Write the man pages to a directory.
+///
+/// To read them, run `man -l DIR/palisade.1`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The directory to write to. It is created if missing.

@@ -42,7 +42,9 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// messages for an agent that is restarting.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Send a signed command from another machine, such as to fence a host. This order reaches the host through the MQTT broker of central
+/// Send a signed command, such as a fence, from another machine.
+///
+/// A signed command is called an order. It reaches the host through the MQTT broker that is used for central
 /// monitoring.
 #[derive(Debug, Args)]
 #[command(after_help = examples!(
@@ -56,23 +58,29 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Make an order and sign it. The host that receives the order accepts it only once, and only for a few minutes by the host's clock.
+    /// Create and sign an order.
+    ///
+    /// The receiving host accepts it only once, and only for a few minutes according to its own clock.
     Make(Box<MakeOptions>),
-    /// Add a second operator's signature to an order, if `[orders] two_operators` requires it. The order is shown first.
+    /// Show an order, and add a second operator's signature to it.
+    ///
+    /// Use this for the actions listed in `two_operators` under `[orders]`.
     Sign {
-        /// The file with the order, which `palisade order make` has written.
+        /// The order file, as written by `palisade order make`.
         file: PathBuf,
         /// Your private Ed25519 key, or the public key if ssh-agent holds the private one.
         #[arg(long, value_name = "FILE")]
         key: PathBuf,
     },
-    /// Send an order to its host, and print the answer.
+    /// Send an order to its host, and print the response.
     ///
-    /// Exit status 0: the order was accepted. 1: it was rejected, or no answer came. A `fence` or `unfence` is followed to its end, and the exit
-    /// status is also 1 if it fails. Without a configuration file, use
-    /// `mosquitto_pub -t palisade/CLUSTER/command -f FILE`. The answer then comes on the topic palisade/CLUSTER/host/HOST/order.
+    /// Exits with 0 if the order was accepted, and with 1 if it was rejected or there was no response. For
+    /// `fence` and `unfence`, the command waits for the result, and also exits with 1 if they fail.
+    ///
+    /// Without a configuration file, use `mosquitto_pub -t palisade/CLUSTER/command -f FILE`. The response
+    /// arrives on the topic palisade/CLUSTER/host/HOST/order.
     Send {
-        /// The file with the order, which `palisade order make` has written.
+        /// The order file, as written by `palisade order make`.
         file: PathBuf,
         /// The configuration, or a copy of it. Its `[telemetry]` section names the broker.
         #[arg(long, value_name = "FILE", default_value = CONFIG_PATH)]
@@ -88,11 +96,13 @@ struct MakeOptions {
     #[arg(help = format!("The command: {}", signable_order_names()))]
     order: String,
     /// The host or workload to apply it to. Leave it out for disarm and arm.
+    #[arg(value_name = "HOST|WORKLOAD")]
     about: Option<String>,
     /// The cluster's name.
     #[arg(long, value_name = "NAME")]
     cluster: String,
-    /// The host that carries out the order. This host needs a quorum. For `unfence`, it must be the coordinator that `palisade status` names.
+    /// The host that executes the order. It must have quorum. For `unfence`, it must be the coordinator,
+    /// which `palisade status` shows.
     #[arg(long, value_name = "HOST")]
     to: String,
     /// How long `maintenance-on`, `workload-unmanage` or `disarm` lasts, such as 2h.
@@ -100,7 +110,7 @@ struct MakeOptions {
     length: Option<String>,
     #[command(flatten)]
     choice: RestorePointOption,
-    /// For an answer to a plan: the question that you answer, as the plan has named it, such as 4.2.0.
+    /// When answering a plan: the ID of the question, as shown by the plan, such as 4.2.0.
     #[arg(long, value_name = "ID")]
     question: Option<QuestionId>,
     /// How long the order is valid. At most 10min.
@@ -112,7 +122,7 @@ struct MakeOptions {
     /// Your private Ed25519 key, or the public key if ssh-agent holds the private one.
     #[arg(long, value_name = "FILE")]
     key: PathBuf,
-    /// The file to which the signed order is written. An existing file is never overwritten. By default the order is printed.
+    /// Write the signed order to this file instead of printing it. An existing file is never overwritten.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
 }

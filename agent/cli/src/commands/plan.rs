@@ -13,7 +13,9 @@ commands! {
     Stop(stop),
 }
 
-/// Manage runbooks (plans), such as a restore or a shutdown of the site. A plan goes on if a host fails.
+/// Manage runbooks (plans), such as a restore or a site shutdown.
+///
+/// A plan continues even if a host fails.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("plan list", "plan run restore-shop"))]
 pub(crate) struct Options {

@@ -20,14 +20,16 @@ use crate::host_facts::gather;
 use crate::hosts::{ConnectionPurpose, HostConnections, from_cluster};
 use crate::order_effect::{OrderEffect, WaitOptions};
 
-/// Apply this host's configuration on all hosts. The command copies it with the files that it names, and reloads all agents.
+/// Apply this host's configuration on all hosts.
 ///
-/// Every host checks the files first. If a host rejects them, all hosts keep the previous ones. A host that is out of the cluster
-/// and does not answer gets the files when it is back, and cannot join before. The command ends when the workloads that it adds answer.
+/// The command copies cluster.toml and the files that it refers to, and reloads all agents. Every host
+/// validates the files first. If any host rejects them, all hosts keep the previous ones. An unreachable host
+/// that is out of the cluster receives the files when it returns, and cannot rejoin until then. The command
+/// waits until any new workloads respond.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("check config", "push"))]
 pub(crate) struct Options {
-    /// Do not ask for confirmation if the command takes protection away from workloads.
+    /// Do not ask for confirmation, even if workloads will be left unprotected.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]

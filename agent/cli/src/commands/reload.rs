@@ -15,13 +15,15 @@ use crate::config_files::CONFIG_PATH;
 use crate::hosts::root_keys;
 use crate::{protection_losses, terminal};
 
-/// Make this host's agent reload its configuration, and print whether it was accepted.
+/// Reload the configuration on this host only.
 ///
-/// Exit status 0: the new configuration is in use. 1: it was rejected, and the previous one stays. `systemctl reload palisade` does
-/// the same.
+/// This is the same as `systemctl reload palisade`. To apply a change on all hosts, use `palisade push`.
+///
+/// Exits with 0 if the new configuration is in use, and with 1 if it was rejected and the previous one
+/// remains in use.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Do not ask for confirmation if the command takes protection away from workloads.
+    /// Do not ask for confirmation, even if workloads will be left unprotected.
     #[arg(long)]
     yes: bool,
 }

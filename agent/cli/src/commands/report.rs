@@ -21,18 +21,19 @@ use crate::hosts::{HostConnections, TargetHost, from_cluster};
 use crate::support_report::{self, ReportFile};
 use crate::{agent_socket, remote_tasks, this_host};
 
-/// Write a support bundle with the logs and the state of all hosts.
+/// Write a support bundle with the logs and state of all hosts.
 ///
-/// The archive has the versions, the harmless settings, the status, the logs, the audit log and the recordings of each host. It has no file with
-/// a key or a password. It does have names, addresses, the reasons of commands, and what programs have printed. The other hosts are reached by ssh. Of a host that ssh does not reach, its agent gives the status and
-/// the newest records.
+/// The archive contains each host's versions, non-sensitive settings, status, logs, audit log and recordings.
+/// It contains no key or password files, but it does contain names, addresses, the reasons given for
+/// commands, and the output of programs. The other hosts are contacted over ssh. If ssh fails, the host's
+/// agent supplies only its status and latest audit records.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("report --out support.tar.gz"))]
 pub(crate) struct Options {
     /// The file to write. By default, palisade-report-TIME.tar.gz in the current directory.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Take only the files of this host.
+    /// Include only this host.
     #[arg(long)]
     local: bool,
 }

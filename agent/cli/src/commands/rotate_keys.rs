@@ -24,15 +24,15 @@ use crate::config_change::{edit_or_advise, outdated_hosts, push};
 use crate::config_files::{CONFIG_PATH, load_config_with_text};
 use crate::{keys, remote_tasks, witness_host};
 
-/// Change the keys of the cluster and the witness while the cluster keeps running.
+/// Rotate the cluster and witness keys without downtime.
 ///
-/// The command reaches all hosts and the witness host by ssh. If it is interrupted, run it again.
+/// The command needs ssh access to all hosts and the witness. If it is interrupted, run it again.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     reason: String,
-    /// The witness host, as ssh reaches it. By default, the machine of the witness's broker.
+    /// The ssh destination of the witness. Defaults to the machine that runs the witness's broker.
     #[arg(long, value_name = "MACHINE")]
     witness: Option<String>,
 }

@@ -12,7 +12,7 @@ commands! {
     Remove(remove),
 }
 
-/// Manage the two sites of a cluster, with site failover and failback.
+/// Manage a two-site cluster, including site failover and failback.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("site check north", "site away north", "site back north"))]
 pub(crate) struct Options {

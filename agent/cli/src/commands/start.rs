@@ -42,14 +42,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const ALREADY_ENFORCING_MESSAGE: &str = "--shadow cannot be used, because the fencing mode in cluster.toml is \"enforce\". Write `mode = \"shadow\"` \
     under [fencing], run `palisade push`, then run this command again";
 
-/// Start the cluster that `palisade init` has set up, and protect its workloads.
+/// Start the cluster after `palisade init`.
 ///
-/// If workloads are running, you are asked before they are interrupted. If every fence device works from every host, shadow mode ends.
-/// From then on, an unreachable host is powered off. After `palisade init --from-pacemaker`, the workloads are taken over from Pacemaker.
+/// If workloads are already running, the command asks before it interrupts them. If every fence device works
+/// from every host, shadow mode ends, and from then on an unreachable host is powered off. After `palisade
+/// init --from-pacemaker`, the workloads are taken over from Pacemaker.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("start", "start --shadow"))]
 pub(crate) struct Options {
-    /// Stay in shadow mode: fences are only recorded, and no host is switched off. Pacemaker keeps its workloads.
+    /// Stay in shadow mode: fences are only recorded, and no host is powered off. Pacemaker keeps its
+    /// workloads.
     #[arg(long)]
     shadow: bool,
     /// Interrupt running workloads without asking.

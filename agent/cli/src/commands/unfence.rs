@@ -7,9 +7,10 @@ use crate::command::CommandResult;
 use crate::order_effect::WaitOptions;
 use crate::orders::{self, FenceOrderOptions};
 
-/// Let a fenced host rejoin the cluster. The command powers it on, and reconnects its storage and network.
+/// Let a fenced host rejoin the cluster.
 ///
-/// It waits until the power is reported as `on`, and fails if a fence device does.
+/// The command powers the host on, and reconnects its storage and network. It waits until the power is
+/// reported as `on`, and fails if a fence device fails.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("unfence b"))]
 pub(crate) struct Options {

@@ -6,7 +6,9 @@ use clap::Args;
 
 use crate::command::{CommandResult, print};
 
-/// Print the version of this program. `palisade status` names the hosts that run another one.
+/// Print the version of this program.
+///
+/// To see which hosts run a different version, run `palisade status`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {}
 

@@ -11,7 +11,7 @@ commands! {
     Setup(setup),
 }
 
-/// Set up the hardware watchdogs, which let workloads fail over without a BMC.
+/// Set up hardware watchdogs, for failover without a BMC.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("watchdog setup"))]
 pub(crate) struct Options {

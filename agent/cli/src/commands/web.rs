@@ -35,32 +35,34 @@ const BROKER_CA_PATH: &str = "/etc/palisade/web/broker-ca.pem";
 const BROKER_PASSWORD_PATH: &str = "/etc/palisade/web/broker.pass";
 const FIRST_TOKEN_NAME: &str = "viewer";
 
-/// Set up the web UI and the HTTP API on this machine, and start them.
+/// Set up and start the web UI and the HTTP API on this machine.
 ///
-/// The first run makes a certificate and a token that can only read, and prints the address of the web UI. A later run changes only what its
-/// options name. On a host of a cluster, the web UI shows this cluster. With --broker, it shows all clusters that report to that broker.
+/// The first run creates a certificate and a read-only token, and prints the address of the web UI. Later
+/// runs change only the options that you give. On a cluster host, the web UI shows that cluster. With
+/// --broker, it shows all clusters that report to that broker.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 #[command(after_help = examples!("web", "web token anna --role operate"))]
 pub(crate) struct Options {
     #[command(subcommand)]
     command: Option<Command>,
-    /// The address and port to listen on. At first, it is 0.0.0.0:9754.
+    /// The address and port to listen on. Initially 0.0.0.0:9754.
     #[arg(long, value_name = "ADDRESS:PORT")]
     listen: Option<SocketAddr>,
-    /// Make a new self-signed certificate for the name and the addresses of this machine, and for the names of the previous one.
+    /// Create a new self-signed certificate for this machine's name and addresses, and the names in the
+    /// previous certificate.
     #[arg(long)]
     new_certificate: bool,
-    /// Make a new self-signed certificate that also has this name or address. May be repeated.
+    /// Create a new self-signed certificate that includes this name or address. May be repeated.
     #[arg(long)]
     name: Vec<String>,
-    /// Make a new self-signed certificate without this name or address. May be repeated.
+    /// Create a new self-signed certificate without this name or address. May be repeated.
     #[arg(long, value_name = "NAME")]
     remove_name: Vec<String>,
-    /// Use a copy of this certificate in PEM format, with those that lead to its CA. The file may also have the key.
+    /// Install this PEM certificate with its chain. The file may also contain the key.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["new_certificate", "name", "remove_name"])]
     certificate: Option<PathBuf>,
-    /// The private key of --certificate, if it has a file of its own.
+    /// The private key for --certificate, if it is in a separate file.
     #[arg(long, value_name = "FILE", requires = "certificate")]
     key: Option<PathBuf>,
     /// Show all clusters that report to this MQTT broker, such as mqtts://broker.lan.

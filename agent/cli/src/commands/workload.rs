@@ -29,7 +29,7 @@ const KEEPER_REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Manage workloads: services, containers and virtual machines.
 #[derive(Debug, Args)]
-#[command(after_help = examples!("workload list", "workload restart web", "workload move web --to b"))]
+#[command(after_help = examples!("workload list", "workload restart web", "workload move web --to b", "failback web"))]
 pub(crate) struct Options {
     #[command(subcommand)]
     command: Command,
@@ -37,7 +37,7 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show for each workload whether it should run, where it runs, and its state on this host.
+    /// List the workloads: whether each should run, where it runs, and its state on this host.
     List {
         /// Print JSON.
         #[arg(long)]
@@ -46,24 +46,26 @@ enum Command {
     Add(add::Options),
     Trial(failover_trial::Options),
     Remove(remove::Options),
-    /// Stop a workload on whichever host runs it. The workload stays stopped, also after reboots, until you run `palisade workload start`.
+    /// Stop a workload, wherever it runs.
+    ///
+    /// It stays stopped, even after reboots, until you run `palisade workload start`.
     #[command(after_help = examples!("workload stop web --reason 'new release'"))]
     Stop {
         #[command(flatten)]
         on: WorkloadOrderOptions,
-        /// Do not ask for confirmation if the command takes protection away from workloads.
+        /// Do not ask for confirmation, even if workloads will be left unprotected.
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
         waiting: WaitOptions,
     },
-    /// Let a stopped workload run again. The cluster chooses the host.
+    /// Start a stopped workload. The cluster chooses the host.
     #[command(after_help = examples!("workload start web"))]
     Start {
         #[command(flatten)]
         on: WorkloadOrderOptions,
-        /// Start the workload although its replica may lack acknowledged writes. The command first shows what may be lost. If this
-        /// host has a replica, the workload starts with this one.
+        /// Start the workload even if its replica may be missing acknowledged writes. The command first shows
+        /// what may be lost. If this host has a replica, that replica is used.
         #[arg(long)]
         accept_loss: bool,
         /// Do not ask for confirmation of --accept-loss.
@@ -75,17 +77,19 @@ enum Command {
     Restart(restart::Options),
     Move(failover::Options),
     Home(failback::Options),
-    /// Leave a running workload alone, such as for an upgrade. It stays on its host, and is neither checked, restarted nor moved.
+    /// Stop managing a running workload for a while, for example during an upgrade.
     ///
-    /// It does not fail over either, until you run `palisade workload manage`.
+    /// Until you run `palisade workload manage`, it stays on its host, is not checked, restarted or moved,
+    /// and does not fail over.
     #[command(after_help = examples!("workload unmanage web --for 2h --reason upgrade"))]
     Unmanage {
         #[command(flatten)]
         on: WorkloadOrderOptions,
-        /// The planned time, such as 90min. Afterwards, the workload stays unmanaged, and an alarm reminds you of it.
+        /// The expected duration, such as 90min. After that, an alarm reminds you, but the workload stays
+        /// unmanaged.
         #[arg(long = "for", value_name = "TIME", default_value = "4h")]
         length: String,
-        /// Do not ask for confirmation if the command takes protection away from workloads.
+        /// Do not ask for confirmation, even if workloads will be left unprotected.
         #[arg(long)]
         yes: bool,
         #[command(flatten)]

@@ -12,10 +12,11 @@ use crate::backups::{BackupContext, operator_reason};
 use crate::command::{CommandError, CommandResult, print};
 use crate::terminal;
 
-/// Accept that a backup has become much smaller, or that backups have vanished from a repository.
+/// Acknowledge that a backup has shrunk, or that backups are missing from a repository.
 ///
-/// After a backup has lost more than half of its size, or all content of a directory, nothing is deleted until this command has run. The
-/// command also ends the warning about backups that are gone although they were to be kept.
+/// If a backup loses more than half of its size, or the entire contents of a directory, no old backups are
+/// deleted until you run this command. It also clears the warning about backups that should have been kept
+/// but are missing.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The backup's name in the configuration.

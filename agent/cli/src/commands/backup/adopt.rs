@@ -13,18 +13,19 @@ use crate::backups::{BackupContext, operator_reason};
 use crate::command::{CommandError, CommandResult, print};
 use crate::terminal;
 
-/// Declare that earlier backups, or another repository at the same place, belong to this cluster.
+/// Claim existing backups, or a replaced repository, for this cluster.
 ///
-/// Palisade deletes only backups that name this cluster. Those of version 0.3, and those from before a rebuild on other machines, stay until
-/// this command has adopted them. The command shows what it has found, and asks before it changes anything.
+/// Palisade only deletes backups that are tagged with this cluster. Backups made by version 0.3, or before
+/// the cluster was rebuilt on other machines, are kept until you adopt them. The command lists what it finds,
+/// and asks for confirmation.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The backup's name in the configuration.
     name: String,
-    /// Adopt only the backup with this id, which may also be one that was made without Palisade. Can be given several times.
+    /// Adopt only the backup with this ID, even if it was made without Palisade. May be repeated.
     #[arg(long, value_name = "ID")]
     snapshot: Vec<String>,
-    /// Adopt the backups of the cluster with this name, after this cluster was renamed.
+    /// Adopt the backups that were made under this cluster name. Use this after renaming the cluster.
     #[arg(long, value_name = "NAME", conflicts_with = "snapshot")]
     cluster: Option<String>,
     /// The reason, for the audit log.

@@ -16,16 +16,18 @@ use crate::backups::selection::BackupSelection;
 use crate::backups::{BackupContext, operator_reason, to_reason_line};
 use crate::command::{CommandError, CommandResult, io_error, print};
 
-/// List or fetch files inside the backup of a virtual machine, without restoring its disks. This needs the package guestfish.
+/// List or extract files from the backup of a VM, without restoring its disks.
+///
+/// Requires the guestfish package.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("backup files erp /etc", "backup files erp /etc/fstab --at yesterday --as /root/restored"))]
 pub(crate) struct Options {
-    /// The backup's name in the configuration, or that of a guest.
+    /// The backup's name in the configuration, or the name of a VM.
     name: String,
-    /// A file or directory of the guest.
+    /// A file or directory inside the VM.
     #[arg(default_value = "/", value_parser = parse_absolute_path)]
     path: String,
-    /// Copy it into a new directory below this one, instead of listing it.
+    /// Extract the path into a new subdirectory of DIR, instead of listing it.
     #[arg(long = "as", value_name = "DIR")]
     folder: Option<PathBuf>,
     /// Open only this file system, such as /dev/sdb1 for the first partition of the second disk, or /dev/GROUP/VOLUME.

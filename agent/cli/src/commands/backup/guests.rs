@@ -17,23 +17,25 @@ use crate::hosts::{HostConnections, from_cluster};
 use crate::terminal::require_confirmation;
 use crate::{guests, keys};
 
-/// Back up all protected guests every night, also those that you protect later.
+/// Set up nightly backups of all protected VMs, including those that you add later.
 ///
-/// The command shows the `[[backup]]` that it adds to cluster.toml, and asks. It then makes the password, prepares the place for the
-/// repositories, and pushes the file. Each guest has a backup under its own name, for commands such as `palisade restore NAME`. A guest that
-/// has its own `[[backup]]` keeps it, and is not saved twice.
+/// The command shows the `[[backup]]` that it will add to cluster.toml, and asks for confirmation. It then
+/// generates the password, creates the repositories, and pushes the configuration. Each VM gets a backup
+/// under its own name, for use in commands such as `palisade restore NAME`. A VM that has its own
+/// `[[backup]]` keeps it, and is not backed up twice.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("backup guests /mnt/backup/vms --except scratch"))]
 pub(crate) struct Options {
-    /// A directory that all hosts mount, or an address of restic such as sftp:backup@10.0.0.9:/vms. Each guest gets a repository below it.
+    /// A directory that all hosts mount, or a restic location such as sftp:backup@10.0.0.9:/vms. Each VM gets
+    /// a repository below it.
     repository: String,
-    /// Do not save this guest. You can repeat this option.
+    /// Do not back up this VM. May be repeated.
     #[arg(long, value_name = "NAME")]
     except: Vec<String>,
-    /// The file with the password that encrypts the backups. If it does not exist, the command makes it.
+    /// The file that holds the encryption password. It is created if it does not exist.
     #[arg(long, value_name = "FILE", default_value = "/etc/palisade/backup.pass")]
     password_file: String,
-    /// A file with the login for the server, in lines such as AWS_SECRET_ACCESS_KEY=...
+    /// A file with the credentials for the server, as lines such as AWS_SECRET_ACCESS_KEY=...
     #[arg(long, value_name = "FILE")]
     environment_file: Option<String>,
     /// Do not ask for confirmation.

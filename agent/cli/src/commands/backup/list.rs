@@ -23,10 +23,12 @@ use crate::command::{
 };
 use crate::running_restores;
 
-/// Show each backup with its last result, its last restore test and its progress. With NAME, show the backups in the repository.
+/// List the configured backups, or the snapshots of one backup.
+///
+/// Without NAME, shows the last result, the last restore test and the progress of each backup.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// A backup. The command then lists what `palisade restore` can restore, and what the restore tests have measured.
+    /// List the snapshots of this backup that can be restored, and the results of its restore tests.
     name: Option<String>,
     /// With NAME: list the backups that another cluster has made in the same repository.
     #[arg(long, value_name = "NAME", requires = "name")]

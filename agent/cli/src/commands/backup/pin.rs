@@ -5,15 +5,16 @@ use clap::Args;
 use crate::backups::{BackupContext, set_pin};
 use crate::command::CommandResult;
 
-/// Keep a backup until it is unpinned, whatever `keep` says.
+/// Keep a backup until it is unpinned, regardless of retention.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("backup pin erp --note 'before the upgrade'", "backup pin erp 49dbcc93"))]
 pub(crate) struct Options {
     /// The backup's name in the configuration.
     name: String,
-    /// Its id, as `palisade backup list NAME` shows it. By default, the newest backup in each repository.
+    /// The snapshot ID, as shown by `palisade backup list NAME`. Defaults to the newest backup in each
+    /// repository.
     id: Option<String>,
-    /// Why it is kept. The list of backups shows this.
+    /// Why the backup is kept. `palisade backup list NAME` shows this note.
     #[arg(long, value_name = "TEXT")]
     note: Option<String>,
 }

@@ -13,24 +13,26 @@ use palisade_jobs::backup::LocalBackup;
 use crate::backups::{BackupContext, create_repositories, set_pin, warn_of_older_releases};
 use crate::command::{CommandError, CommandResult, print};
 
-/// Make a backup now, and wait for its result. Run this command on the host that runs the workload.
+/// Run a backup now, and wait for it to finish.
 ///
-/// The backup stays for at least a week, whatever `keep` says. A stopped virtual machine is saved on any host that could start it.
+/// Run this command on the host that runs the workload. A stopped VM can be backed up on any host that could
+/// start it. The backup is kept for at least a week, regardless of retention.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("backup run shop --init", "backup run erp --pin 'before the upgrade'"))]
 pub(crate) struct Options {
-    /// The backup's name in the configuration, or that of a guest. The name of the backup of all guests saves those that run on this host.
+    /// The backup's name in the configuration, or the name of a VM. If you name the backup that covers all
+    /// VMs, those that run on this host are backed up.
     name: String,
     /// Create the repository first, if it does not exist.
     #[arg(long)]
     init: bool,
-    /// With --init: also create a repository that has had backups, because it is lost for good.
+    /// With --init: recreate a repository that used to hold backups. Use this only if it is permanently lost.
     #[arg(long, requires = "init")]
     anew: bool,
     /// Keep the backup until it is unpinned, with this note.
     #[arg(long, value_name = "NOTE")]
     pin: Option<String>,
-    /// Let `keep` treat the backup like a scheduled one, as for a script that runs often.
+    /// Apply normal retention to this backup, as if it were scheduled. Use this in scripts that run often.
     #[arg(long, conflicts_with = "pin")]
     routine: bool,
 }

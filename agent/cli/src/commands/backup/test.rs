@@ -6,9 +6,10 @@ use palisade_config::BackupTask;
 use crate::backups::BackupContext;
 use crate::command::CommandResult;
 
-/// Run a restore test: restore the newest backup into a scratch directory, start it, check it, and remove it again.
+/// Run a restore test of the newest backup.
 ///
-/// The command says how long that took, and how old the data was. Run it on the host that runs the workload.
+/// The backup is restored into a scratch directory, started, checked and removed again. The command reports
+/// how long that took, and how old the data was. Run it on the host that runs the workload.
 #[derive(Debug, Args)]
 #[command(visible_alias = "prove")]
 #[command(after_help = examples!("backup test shop"))]

@@ -5,13 +5,15 @@ use clap::Args;
 use crate::backups::{BackupContext, set_pin};
 use crate::command::CommandResult;
 
-/// Let retention delete a backup that is pinned, or that was made by hand less than a week ago.
+/// Return a pinned or manual backup to normal retention.
+///
+/// Otherwise a pinned backup is kept forever, and a manual one for at least a week.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("backup unpin erp 49dbcc93"))]
 pub(crate) struct Options {
     /// The backup's name in the configuration.
     name: String,
-    /// Its id, as `palisade backup list NAME` shows it.
+    /// The snapshot ID, as shown by `palisade backup list NAME`.
     id: String,
 }
 

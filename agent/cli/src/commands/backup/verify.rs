@@ -6,7 +6,9 @@ use palisade_config::BackupTask;
 use crate::backups::BackupContext;
 use crate::command::CommandResult;
 
-/// Read all data in the repository of a backup, and look for damage. Run this command on the host that runs the workload.
+/// Check all data in a backup's repository for damage.
+///
+/// Run this command on the host that runs the workload.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The backup's name in the configuration.

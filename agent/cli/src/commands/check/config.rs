@@ -30,9 +30,10 @@ use crate::{config_checks, start_checks};
 /// The exit status if the configuration is valid, but this host cannot start one of its workloads.
 const EXIT_CANNOT_START: u8 = 3;
 
-/// Check a configuration and the keys and passwords that it names, and print its time limits.
+/// Validate a configuration with its keys and passwords, and print its timeouts.
 ///
-/// Exit status 0: it is valid. 2: it is not. 3: it is valid, but this host lacks something for one of its workloads.
+/// Exits with 0 if the configuration is valid, with 2 if it is not, and with 3 if it is valid but this host
+/// cannot start one of its workloads.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]

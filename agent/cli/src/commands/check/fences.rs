@@ -17,9 +17,10 @@ use crate::fence_path_checks::{
     DeviceCheckResult, check_devices, hosts_without_off_proof, power_state_name, reachable_devices,
 };
 
-/// Log in to every fence device and read its permissions, identity and power state. Switches nothing.
+/// Test every fence device, without powering anything on or off.
 ///
-/// A device also counts as not working if the agent on this host reports that its own connection to the device has failed.
+/// The command logs in to each device, and reads its permissions, identity and power state. A device also
+/// fails the test if this host's agent reports that its own connection to the device has failed.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]

@@ -20,17 +20,18 @@ use crate::config_files::{CONFIG_PATH, ConfigFileArgument, load_config_without_f
 use crate::fence_path_checks::{evaluate_response, power_state_name, reachable_devices};
 use crate::host_watchdog::trial;
 
-/// Read each fence device and watchdog, say what is known of its model, and print a report that you can pass on. Switches nothing.
+/// Identify the fence devices and watchdogs, and print a report that you can share.
 ///
-/// The report and the transcripts have no addresses, names, UUIDs or serial numbers. Each device gets one login.
+/// The command shows what is known about each model. It logs in to each device once, and powers nothing on or
+/// off. The report and the transcripts contain no addresses, names, UUIDs or serial numbers.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
     checked: ConfigFileArgument,
-    /// Also write the report into this file.
+    /// Also write the report to this file.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Write the answers of each BMC into this directory, as transcripts that Palisade's tests can replay.
+    /// Save each BMC's responses in this directory, as transcripts that Palisade's tests can replay.
     #[arg(long, value_name = "DIR")]
     record: Option<PathBuf>,
 }

@@ -15,16 +15,18 @@ use crate::command::{CommandError, CommandResult, print};
 use crate::config_files::{CONFIG_PATH, ConfigFileArgument, load_config_without_fallback};
 use crate::host_watchdog::trial::{last_test, run_reset_test, store_test_record};
 
-/// Let the hardware watchdog reset this host, to prove that the watchdog works. The command asks first, and the agent must be stopped.
+/// Test this host's hardware watchdog by letting it reset the host.
 ///
-/// After the reset, run the command again to see the result. If the test has passed, the agent uses the short `device_timeout` on this
-/// host, so that its workloads recover sooner after a power failure. If it has failed, the agent does not arm the watchdog.
-/// `palisade watchdog setup` runs this test on all hosts in turn.
+/// The agent must be stopped, and the command asks for confirmation. After the reset, run the command again
+/// to see the result. If the test passes, the agent uses the short `device_timeout` on this host, so that its
+/// workloads recover sooner after a power failure. If it fails, the agent does not enable the watchdog.
+///
+/// To test all hosts in turn, run `palisade watchdog setup` instead.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
     checked: ConfigFileArgument,
-    /// Skip the confirmation.
+    /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
 }

@@ -12,7 +12,7 @@ use crate::agent_socket;
 use crate::command::{CommandError, CommandResult, print};
 use crate::status_report::replicas::{format_replicas, merge_peer_status};
 
-/// Show each replica: its role, whether it is in sync, its lag, and what it is doing. This host asks the other hosts.
+/// List the replicas on all hosts, with their role, sync state, lag and activity.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Show only this workload.

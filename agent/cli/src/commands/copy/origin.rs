@@ -24,7 +24,9 @@ use crate::{agent_socket, data_generation};
 const KEEPER_REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Bootstrap replication from the data on this host. The other hosts then replicate it, and lose what they had before.
+/// Bootstrap replication from the data on this host.
+///
+/// The other hosts then replicate this data, which replaces whatever they had before.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The workload's name in the configuration.

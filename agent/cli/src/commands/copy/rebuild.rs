@@ -9,10 +9,10 @@ use palisade_config::OrderKind;
 use crate::command::{CommandResult, NO_REASON};
 use crate::orders;
 
-/// Rebuild a replica: remove a workload's data on a host, and copy it again from the primary.
+/// Delete a replica's data, and copy it again from the primary.
 ///
-/// Palisade rebuilds a replica by itself when it has to, but keeps the old replica until the new one is complete. This command is for hosts
-/// without room for both.
+/// Palisade rebuilds replicas automatically when needed, but keeps the old data until the new replica is
+/// complete. Use this command on a host that does not have enough disk space for both.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("replica rebuild shop b"))]
 pub(crate) struct Options {

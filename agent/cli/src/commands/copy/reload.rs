@@ -10,10 +10,10 @@ use palisade_client::status::ReplicaStatus;
 use super::servers::DatabaseServers;
 use crate::command::{CommandError, CommandResult, print};
 
-/// Have PostgreSQL read its configuration files on every host with a replica.
+/// Reload PostgreSQL's configuration on every host that has a replica.
 ///
-/// The command reports errors in the files, and the settings that need `palisade replica restart`. Exit status 0: every server has read its
-/// files, and they have no errors.
+/// The command reports errors in the configuration files, and any settings that need `palisade replica
+/// restart`. It exits with 0 if every server has reloaded its files without errors.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The workload's name in the configuration.

@@ -20,10 +20,11 @@ use crate::{agent_socket, hand_back, orders, remote_tasks};
 
 const AUDIT_REASON: &str = "palisade replica remove";
 
-/// Hand a replicated PostgreSQL database back to Debian.
+/// Stop replicating a PostgreSQL database, and return it to Debian's own tools.
 ///
-/// The database restarts once on the host of its primary, and runs there without a standby from then on, also after a reboot. Its workload
-/// and its virtual IP are removed. The other hosts keep their data, stopped.
+/// The database restarts once on the host of its primary. From then on it runs there without a standby, and
+/// starts at boot. Its workload and virtual IP are removed. On the other hosts, PostgreSQL is stopped and the
+/// data is kept.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("replica remove shop"))]
 pub(crate) struct Options {

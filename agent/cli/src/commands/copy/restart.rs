@@ -16,16 +16,16 @@ use super::servers::{DatabaseServers, DatabaseWorkloadStatus};
 use crate::command::{CommandError, CommandResult, print};
 use crate::{agent_socket, terminal};
 
-/// Restart PostgreSQL on every host with a replica, for a new program or a setting that needs a restart.
+/// Do a rolling restart of PostgreSQL, to apply an update or a new setting.
 ///
-/// The standbys restart first. Then one of them is promoted, and the previous primary restarts as a standby. Clients lose their connections
-/// once. The command says what it will do, and ends at the first step that fails.
+/// The standbys restart first. One of them is then promoted, and the old primary restarts as a standby.
+/// Clients are disconnected once. The command shows its plan first, and stops at the first step that fails.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("replica restart shop"))]
 pub(crate) struct Options {
     /// The workload's name in the configuration.
     workload: String,
-    /// Restart the primary on its host instead of a switchover. This keeps the rows of unlogged tables.
+    /// Restart the primary in place, without a switchover. This preserves the contents of unlogged tables.
     #[arg(long)]
     in_place: bool,
     /// Restart only the standby on this host, and only if a restart is pending there.

@@ -25,10 +25,11 @@ use crate::command::{CommandError, CommandResult, print};
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Restart the keepers on this host that still run another version of Palisade. The package does this after an upgrade.
+/// Restart this host's keepers that still run another version of Palisade.
 ///
-/// A keeper is the process that looks after this host's replica of a workload's data. Databases and disks stay in use. A keeper is left alone
-/// while its replica is being built, or while its workload starts, stops or moves. Exit status 1: such a keeper remains.
+/// A keeper is the process that manages a replica on a host. The package runs this command after an upgrade.
+/// Databases and disks stay in use. A keeper is skipped while its replica is being built, or while its
+/// workload is starting, stopping or moving. The command then exits with 1.
 #[derive(Debug, Args)]
 pub(crate) struct Options {}
 

@@ -27,10 +27,10 @@ use crate::{agent_socket, remote_tasks, terminal};
 /// How many bytes are sent to another host to measure the network's throughput.
 const THROUGHPUT_SAMPLE_BYTES: usize = 32 << 20;
 
-/// Replicate a PostgreSQL database of this host to the other hosts of its workload.
+/// Set up replication for a PostgreSQL database on this host.
 ///
-/// Run this command on the host that has the data. It checks all hosts first, then says what it will do and how long that takes, and asks.
-/// If PostgreSQL then does not start, the command puts everything back as it was.
+/// Run this command on the host that has the data. It checks all hosts, shows what it will do and how long
+/// that will take, and asks for confirmation. If PostgreSQL then fails to start, all changes are rolled back.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("replica setup shop --with b --address 10.0.0.50/24"))]
 pub(crate) struct Options {
@@ -39,13 +39,15 @@ pub(crate) struct Options {
     /// The PostgreSQL cluster, as `pg_lsclusters` lists it. Not needed if this host has only one.
     #[arg(long, value_name = "VERSION/NAME")]
     cluster: Option<String>,
-    /// The other host that gets a replica. Not needed if the cluster has two hosts, or if `hosts` of the workload names several.
+    /// The host for the standby. Not needed if the cluster has two hosts, or if the workload's `hosts`
+    /// already lists several.
     #[arg(long, value_name = "HOST")]
     with: Option<String>,
     /// A virtual IP for the clients, which moves with the database, such as 10.0.0.50/24.
     #[arg(long, value_name = "ADDRESS/PREFIX")]
     address: Option<String>,
-    /// Go on although another host still has an earlier replica of this database. That replica is set aside, and its writes are given up.
+    /// Continue even if another host still has an old replica of this database. That replica is moved aside,
+    /// and any writes that only it has are discarded.
     #[arg(long)]
     discard_replicas: bool,
     /// Do not ask for confirmation.

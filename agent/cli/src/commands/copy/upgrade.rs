@@ -13,9 +13,10 @@ use database::DatabaseToUpgrade;
 
 use crate::command::{CommandResult, print};
 
-/// The steps of a major upgrade of PostgreSQL. `palisade plan run upgrade-WORKLOAD` runs them in their order.
+/// Run one step of a major PostgreSQL upgrade.
 ///
-/// The previous data stays on every host, until you drop it. The steps need ssh to all hosts.
+/// To run all steps in order, use `palisade plan run upgrade-WORKLOAD`. The old data is kept on every host
+/// until you drop it. The steps need ssh access to all hosts.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(subcommand)]
@@ -24,39 +25,42 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Step {
-    /// Check all hosts, create an empty cluster of the new version on each, and run `pg_upgrade --check`. The workload goes on.
+    /// Create an empty cluster of the new version on each host, and run `pg_upgrade --check`.
+    ///
+    /// All hosts are checked first. The workload keeps running.
     Prepare {
         /// The workload's name in the configuration.
         workload: String,
-        /// The new major version. By default, the one that was prepared before, or the newest one on this host.
+        /// The new major version. Defaults to the version that was last prepared, or else the newest one on
+        /// this host.
         #[arg(long, value_name = "VERSION")]
         to: Option<u32>,
     },
-    /// Name the new cluster in cluster.toml on all hosts. The workload must be stopped.
+    /// Switch cluster.toml to the new PostgreSQL cluster. The workload must be stopped.
     Switch {
         /// The workload's name in the configuration.
         workload: String,
     },
-    /// Copy the data of the last primary to the new version with pg_upgrade. Afterwards, the workload can start.
+    /// Convert the last primary's data with pg_upgrade, so that the workload can start.
     Convert {
         /// The workload's name in the configuration.
         workload: String,
     },
-    /// Let pgBackRest take the WAL and the backups of the version that runs now.
+    /// Upgrade the pgBackRest stanza, so that it accepts WAL and backups from the running version.
     Stanza {
         /// The workload's name in the configuration.
         workload: String,
     },
-    /// Gather statistics, wait until the other replicas are in sync, and name the previous clusters.
+    /// Gather statistics, wait until the standbys are in sync, and list the old clusters.
     Finish {
         /// The workload's name in the configuration.
         workload: String,
     },
-    /// Name the previous cluster in cluster.toml again. The workload must be stopped.
+    /// Switch cluster.toml back to the old PostgreSQL cluster. The workload must be stopped.
     Back {
         /// The workload's name in the configuration.
         workload: String,
-        /// Go back although the new version has been started. All writes since the upgrade are lost.
+        /// Roll back even if the new version has been started. All writes since the upgrade are lost.
         #[arg(long)]
         accept_loss: bool,
     },

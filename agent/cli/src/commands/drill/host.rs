@@ -6,9 +6,11 @@ use palisade_client::drills::DrillKind;
 use crate::command::CommandResult;
 use crate::drills::{self, DrillOptions};
 
-/// Silence a host, so that the cluster fences it, starts its workloads elsewhere and powers it on again.
+/// Simulate a host failure.
 ///
-/// The fence counts neither in the budget nor towards a quarantine. Run this command on another host, or your terminal goes down with it.
+/// The host stops responding, so the cluster fences it, starts its workloads elsewhere, and powers it on
+/// again. The fence does not count towards the fence budget or a quarantine. Run this command on another
+/// host, or you will lose your session.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The host's name in the configuration.

@@ -6,7 +6,7 @@ use palisade_client::drills::DrillKind;
 use crate::command::CommandResult;
 use crate::drills::{self, DrillOptions};
 
-/// Drop the heartbeats on each link of a host in turn. Nothing else should happen.
+/// Drop the heartbeats on each of a host's links in turn. This should have no effect.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The host's name in the configuration.

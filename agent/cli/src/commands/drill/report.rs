@@ -22,16 +22,17 @@ use crate::{agent_socket, certificates, drills};
 pub(crate) struct Options {
     /// The number of a drill. By default, all drills are listed.
     number: Option<u32>,
-    /// Only the drills of this last time, such as 90d.
+    /// List only the drills within this period, such as 90d.
     #[arg(long, value_name = "TIME", conflicts_with = "number")]
     since: Option<String>,
     /// Print JSON.
     #[arg(long, conflicts_with_all = ["html", "certificate"])]
     json: bool,
-    /// Write the reports into this file, as a page to print.
+    /// Write the reports to this file as a printable page.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
-    /// Write this host's audit records of the drill into this file, which `palisade audit verify` checks on any machine.
+    /// Export this host's audit records of the drill to this file. You can check it on any machine with
+    /// `palisade audit verify`.
     #[arg(long, value_name = "FILE", requires = "number")]
     certificate: Option<PathBuf>,
 }

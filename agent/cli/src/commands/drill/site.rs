@@ -6,10 +6,12 @@ use palisade_client::drills::DrillKind;
 use crate::command::CommandResult;
 use crate::drills::{self, DrillOptions};
 
-/// Move the workloads of a site to the other site and back, or cut the site off. The failover and the failback are measured.
+/// Measure the failover and failback of a site.
+///
+/// The site's workloads move to the other site and back. With --cut, the site is cut off instead.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The site that gives its workloads up.
+    /// The site to fail over from.
     site: String,
     /// Cut the link between the sites instead of moving the workloads. The site then kills its workloads, and leaves the cluster for a while.
     #[arg(long)]

@@ -8,7 +8,9 @@ use palisade_config::OrderKind;
 use crate::command::{CommandResult, NO_REASON};
 use crate::orders;
 
-/// End the running drill and its fault. If no drill is running, end the alarm about the last one.
+/// Stop the running drill, and undo its fault.
+///
+/// If no drill is running, this clears the alarm about the last one.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The reason, for the audit log.

@@ -6,7 +6,7 @@ use palisade_client::drills::DrillKind;
 use crate::command::CommandResult;
 use crate::drills::{self, DrillOptions};
 
-/// Kill a workload without a shutdown, so that the cluster starts it again.
+/// Kill a workload, to test that the cluster restarts it.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The workload's name in the configuration.

@@ -42,39 +42,41 @@ use crate::{agent_socket, remote_tasks};
 const PROTECTION_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Protect running guests, without a restart.
+/// Protect running VMs, without restarting them.
 ///
-/// The command looks at all hosts, says what it will change and what stands against it, and asks. It then saves the state of each guest beside
-/// its disks, switches its autostart off, and adds a workload to cluster.toml on every host. For a guest that has `xml` in cluster.toml, it
-/// removes that setting.
+/// The command checks all hosts, shows what it will change and any obstacles, and asks for confirmation. It
+/// then saves each VM's state next to its disks, disables its autostart, and adds a workload to cluster.toml
+/// on every host. If a VM has `xml` in cluster.toml, that setting is removed.
 ///
-/// With --copy, it first moves the disks of the running guest to volumes that DRBD keeps on two hosts. The old disks stay. The command can be
-/// interrupted at any moment, and goes on when it is run again.
+/// With --copy, the disks of the running VM are first moved to volumes that DRBD replicates between two
+/// hosts. The old disks are kept. If the command is interrupted at any point, run it again to continue.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("guest add --all", "guest add erp --copy --with b"))]
 pub(crate) struct Options {
-    /// The names of the guests, as `virsh list` shows them on any host.
+    /// The names of the VMs, as shown by `virsh list` on any host.
     #[arg(required_unless_present = "all", conflicts_with = "all", value_name = "NAME")]
     names: Vec<String>,
-    /// Add all running guests of all hosts that are not protected yet, except those that `guest ignore` has marked.
+    /// Add every running VM that is not protected yet, except those marked with `palisade guest ignore`.
     #[arg(long)]
     all: bool,
-    /// The name of the workload, if you add one guest. By default, it follows from the name of the guest.
+    /// The name of the workload, if you add a single VM. Defaults to a name derived from the VM's.
     #[arg(long, value_name = "WORKLOAD", conflicts_with = "all")]
     name: Option<String>,
-    /// A directory that all hosts share, for the state of the guests. A guest needs it if none of its disks is a file.
+    /// A shared directory for the VMs' saved state. Required if none of a VM's disks is a file.
     #[arg(long, value_name = "DIR")]
     state: Option<String>,
-    /// Vouch that this path is the same disk on all hosts. A disk without a WWID or a UUID needs it. Also for a guest that is protected already.
+    /// Declare that this path is the same disk on all hosts. Required for a disk without a WWID or UUID. Also
+    /// works for a VM that is already protected.
     #[arg(long, value_name = "PATH", conflicts_with_all = ["copy", "all"])]
     same_disk: Vec<PathBuf>,
-    /// The disks are local: replicate them to a second host.
+    /// Replicate the VM's local disks to a second host.
     #[arg(long, conflicts_with = "state")]
     copy: bool,
-    /// The host for the replica. A cluster with more than two hosts needs it.
+    /// The host for the replica. Required if the cluster has more than two hosts.
     #[arg(long, value_name = "HOST", requires = "copy")]
     with: Option<String>,
-    /// The volume group of LVM for the disks, on both hosts. By default, each host takes the one with the most room.
+    /// The LVM volume group for the disks, on both hosts. By default, each host uses the one with the most
+    /// free space.
     #[arg(long, value_name = "NAME", requires = "copy")]
     volume_group: Option<String>,
     /// Do not ask for confirmation.

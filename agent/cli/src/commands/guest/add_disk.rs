@@ -15,10 +15,10 @@ use crate::guests::replicated::{ReplicatedGuest, parse_size};
 use crate::hosts::{HostConnections, from_cluster};
 use crate::terminal::require_confirmation;
 
-/// Give a guest that was added with --copy another empty disk, while the guest runs.
+/// Add an empty disk to a running VM that was added with --copy.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The name of the guest.
+    /// The VM's name.
     name: String,
     /// The size of the disk, such as 40G.
     #[arg(value_parser = parse_size)]

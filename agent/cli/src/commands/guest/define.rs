@@ -14,14 +14,15 @@ use crate::command::{CommandError, CommandResult, print};
 use crate::config_files::{CONFIG_PATH, load_config};
 use crate::{agent_socket, guests};
 
-/// Define a stopped guest in this host's libvirt, so that you can edit it here.
+/// Define a stopped VM in this host's libvirt, so that you can edit it here.
 ///
-/// A stopped guest is defined only on the host that has run it last. You need this command if that host is lost.
+/// A stopped VM is only defined on the host that last ran it. Use this command if that host has failed.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The guest's name.
+    /// The VM's name.
     guest: String,
-    /// Accept a saved state that has no valid seal. Read its definition first: it says what runs as root.
+    /// Accept a saved state that has no valid seal. Review its definition first, because that controls what
+    /// runs as root.
     #[arg(long)]
     trust: bool,
 }

@@ -13,11 +13,11 @@ use crate::hosts::{HostConnections, from_cluster};
 use crate::orders::unknown_name_error;
 use crate::terminal::require_confirmation;
 
-/// Enlarge a disk of a guest that was added with --copy, while the guest runs.
+/// Enlarge a disk of a running VM that was added with --copy.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("guest grow erp vda 40G"))]
 pub(crate) struct Options {
-    /// The name of the guest.
+    /// The VM's name.
     name: String,
     /// The disk, as `virsh domblklist` shows it, such as vda.
     disk: String,

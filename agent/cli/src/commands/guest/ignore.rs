@@ -16,14 +16,14 @@ use crate::config_files::{CONFIG_PATH, load_config};
 use crate::hosts::{HostConnections, TargetHost, from_cluster};
 use crate::remote_tasks;
 
-/// Mark guests as meant to be unprotected.
+/// Mark VMs as deliberately unprotected.
 ///
-/// An ignored guest does not speak against a reboot, an update or a drill of its host, and `guest add --all` leaves it out. The mark is in the
-/// guest's metadata in libvirt. A clone of the guest is not marked.
+/// An ignored VM does not block a reboot, an update or a drill of its host, and `palisade guest add --all`
+/// skips it. The mark is stored in the VM's libvirt metadata, and does not apply to clones.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("guest ignore test", "guest ignore test --undo"))]
 pub(crate) struct Options {
-    /// The names of the guests, as `virsh list` shows them on any host.
+    /// The names of the VMs, as shown by `virsh list` on any host.
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
     /// Remove the mark.

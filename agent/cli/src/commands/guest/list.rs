@@ -17,9 +17,9 @@ use crate::agent_socket;
 use crate::command::{CommandError, CommandResult, format_ago, format_table, print};
 use crate::config_files::{CONFIG_PATH, load_config};
 
-/// Show for each guest where it runs, where else it could run, and its last tested backup. This host asks the other hosts.
+/// List the VMs on all hosts, with their failover targets and last tested backups.
 ///
-/// The running guests that are not protected follow. For these in JSON, run `palisade status --json`.
+/// Running VMs that are not protected are listed last. To get those as JSON, run `palisade status --json`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Print JSON.

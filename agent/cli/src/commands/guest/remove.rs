@@ -29,20 +29,21 @@ use crate::{agent_socket, guests, orders, remote_tasks};
 
 const AUDIT_REASON: &str = "palisade guest remove";
 
-/// Hand guests back to libvirt, without a restart.
+/// Stop protecting VMs, and hand them back to libvirt without a restart.
 ///
-/// A guest stays defined on the host that runs it, or has run it last. If libvirt started it at boot before `palisade guest add`, it does so
-/// again. No disk is deleted.
+/// A VM stays defined on the host that runs it, or last ran it. If it had autostart before `palisade guest
+/// add`, autostart is enabled again. No disk is deleted.
 ///
-/// A guest that was deleted with its disks is removed from the libvirt of every host.
+/// If a VM and its disks were deleted, its definition is removed from libvirt on every host.
 ///
-/// The disks of a guest that was added with --copy are moved to image files on its host first, and such a guest is restarted once.
+/// A VM that was added with --copy is the exception: its disks are first moved to image files on its host,
+/// and it is restarted once.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The names of the guests.
+    /// The names of the VMs.
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
-    /// The directory for the image files of a guest that was added with --copy.
+    /// The directory for the image files of a VM that was added with --copy.
     #[arg(long, value_name = "DIR", default_value = "/var/lib/libvirt/images")]
     to: PathBuf,
     /// Do not ask for confirmation.

@@ -26,19 +26,24 @@ use crate::{host_names, membership, orders, remote_tasks, this_host};
 /// set up again when a cluster grows beyond one of these sizes.
 const WITNESS_CAPACITIES: [usize; 2] = [4, 8];
 
-/// Add a host to the cluster: write it into cluster.toml, copy the file and the keys to every host, and start the new host's agent.
+/// Add a host to the cluster.
 ///
-/// Run this command as root on a host of the cluster. The new host needs the units, guests or containers of the workloads. If it lacks the
-/// package palisade, it gets it from this host's repository, or as a copy of this host's package. You see all changes, and are asked once,
-/// before the cluster changes. If the command is interrupted, run it again.
+/// Run this command as root on an existing host. It adds the new host to cluster.toml, copies the
+/// configuration and keys to every host, and starts the new host's agent. It shows all changes and asks for
+/// confirmation before it changes the cluster. If it is interrupted, run it again.
+///
+/// The new host needs the units, VMs or containers of the workloads. If the palisade package is missing
+/// there, it is installed from this host's repository, or copied from this host.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("host add c --bmc admin@10.0.0.103"))]
 pub(crate) struct Options {
-    /// The new host, by the name that ssh uses.
+    /// The ssh destination of the new host.
     host: String,
-    /// The login to the new host's BMC, such as admin@10.0.0.104, or admin@https://10.0.0.104 for Redfish. You are asked for the password.
+    /// The login for the new host's BMC, such as admin@10.0.0.104, or admin@https://10.0.0.104 for Redfish.
+    /// You are prompted for the password.
     ///
-    /// Without this option, the host makes an account in its own BMC. Without a terminal, the password is the first line of standard input.
+    /// Without this option, the host creates an account in its own BMC. Without a terminal, the password is
+    /// read from the first line of standard input.
     #[arg(long, value_name = "USER@ADDRESS")]
     bmc: Option<String>,
     /// The site of the new host, if the cluster has sites. By default, it is the site of this host.

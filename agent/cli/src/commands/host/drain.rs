@@ -10,10 +10,13 @@ use crate::command::{CommandResult, NO_REASON};
 use crate::order_effect::{OrderEffect, WaitOptions};
 use crate::orders;
 
-/// Move the host's workloads to other hosts, and start no workload on this host. The host stays a member of the cluster.
+/// Move all workloads off a host, and keep them off.
 ///
-/// The command ends when the workloads answer on their new hosts. A workload that does not answer there returns, and the command fails.
-/// Guests that are not protected stay on the host, and the command names them.
+/// The host stays a member of the cluster. To take it out of the cluster as well, use `palisade maintenance
+/// on`.
+///
+/// The command waits until the workloads respond on their new hosts. If one does not, it moves back, and the
+/// command fails. Unprotected VMs stay on the host, and the command lists them.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("host drain b --reason 'new disk'"))]
 pub(crate) struct Options {
@@ -22,7 +25,7 @@ pub(crate) struct Options {
     /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     reason: String,
-    /// Do not ask for confirmation if the command takes protection away from workloads.
+    /// Do not ask for confirmation, even if workloads will be left unprotected.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]

@@ -9,7 +9,7 @@ use palisade_client::AGENT_SOCKET;
 use crate::command::{CommandError, CommandResult, print};
 use crate::{agent_socket, status_report};
 
-/// Show each host with its state and its health.
+/// List the hosts with their state and health.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Print JSON.

@@ -15,10 +15,11 @@ use crate::config_files::load_config_with_text;
 use crate::membership::removal::remove;
 use crate::orders;
 
-/// Remove a host from the cluster: move its workloads to other hosts, stop its agent, and remove the host from cluster.toml everywhere.
+/// Remove a host from the cluster.
 ///
-/// Run this command as root on another host of the cluster. You see all changes, and are asked once, before anything changes. A host that
-/// is confirmed off can be removed too. If the command is interrupted, run it again.
+/// Run this command as root on another host. It moves the host's workloads away, stops its agent, and removes
+/// it from cluster.toml everywhere. It shows all changes and asks for confirmation first. You can also remove
+/// a host that is confirmed off. If the command is interrupted, run it again.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The host's name in the configuration.

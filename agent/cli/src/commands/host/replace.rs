@@ -28,23 +28,26 @@ use crate::hosts::root_keys::{self, KeyRevocation};
 use crate::hosts::{ConnectionPurpose, HostConnections, TargetHost, combine_errors, from_cluster};
 use crate::{membership, orders, remote_tasks};
 
-/// Take a host back whose mainboard, disk or BMC was exchanged, or a new machine with the name and the addresses of an old one.
+/// Bring a host back after replacing its mainboard, disk or BMC, or the whole machine.
 ///
-/// Run this command as root on another host of the cluster. The command writes the new identity of the machine and of its BMC into
-/// cluster.toml, copies the file and the keys to every host, and starts the agent. It makes the volumes of replicated guests that the host has
-/// lost, and waits until they are filled. You see all changes, and are asked once, before
-/// anything changes. If the command is interrupted, run it again.
+/// Run this command as root on another host. A new machine must have the name and addresses of the old one.
+/// The command writes the new identities of the machine and its BMC to cluster.toml, copies the configuration
+/// and keys to every host, and starts the agent. It recreates any lost volumes of replicated VMs, and waits
+/// until they are in sync. It shows all changes and asks for confirmation first. If it is interrupted, run it
+/// again.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The host's name in the configuration.
     host: String,
-    /// The login to the host's BMC, such as admin@10.0.0.104, or admin@https://10.0.0.104 for Redfish. You are asked for the password.
+    /// The login for the host's BMC, such as admin@10.0.0.104, or admin@https://10.0.0.104 for Redfish. You
+    /// are prompted for the password.
     ///
-    /// Without this option, the host makes an account in a BMC that does not accept the present one. Without a terminal, the password is the
-    /// first line of standard input.
+    /// Without this option, the host creates a new account if its BMC rejects the current one. Without a
+    /// terminal, the password is read from the first line of standard input.
     #[arg(long, value_name = "USER@ADDRESS")]
     bmc: Option<String>,
-    /// An empty disk of that host, such as /dev/sdb, for the lost replicas of guests. By default, a volume group that the host has is used.
+    /// An empty disk on that host, such as /dev/sdb, for rebuilding the replicas of VMs. By default, an
+    /// existing volume group is used.
     #[arg(long, value_name = "DEVICE")]
     disk: Option<String>,
     /// Do not ask for confirmation.

@@ -20,20 +20,21 @@ use crate::config_files::{CONFIG_PATH, load_config};
 use crate::plans::{self, FollowOptions};
 use crate::{orders, terminal};
 
-/// Install the updates of one host after the other, while the workloads run on the other hosts (a rolling update).
+/// Do a rolling update: update one host at a time while the others run the workloads.
 ///
-/// Each host is drained, updated with apt, dnf or the `program` of `[update]`, and rebooted if that is needed. When its replicas are in
-/// sync, its workloads fail back, and the next host follows. The update stops at the first thing that is wrong. It is a plan, and goes on
-/// if this host reboots: `palisade plan show update-all` shows how far it is.
+/// Each host is drained, updated with apt, dnf or the `program` under `[update]`, and rebooted if necessary.
+/// Once its replicas are in sync, its workloads fail back, and the next host follows. The update stops at the
+/// first problem. It runs as a plan, so it continues even if this host reboots. To see its progress, run
+/// `palisade plan show update-all`.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("host update --dry-run", "host update b"))]
 pub(crate) struct Options {
-    /// The only host to update. By default, all hosts.
+    /// Update only this host. By default, all hosts are updated.
     host: Option<String>,
     /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT", default_value = "updates")]
     reason: String,
-    /// Only show what would happen, and what speaks against it.
+    /// Only show what would happen, and any obstacles.
     #[arg(long)]
     dry_run: bool,
     /// Do not ask for confirmation.

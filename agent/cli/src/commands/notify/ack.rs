@@ -8,7 +8,9 @@ use palisade_config::OrderKind;
 use crate::command::CommandResult;
 use crate::orders;
 
-/// Acknowledge all incidents that were sent so far. They are no longer repeated, unless another workload or host goes down.
+/// Acknowledge all incidents that have been sent so far.
+///
+/// Reminders stop, unless another workload or host goes down.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The reason, for the audit log.

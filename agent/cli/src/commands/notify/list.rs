@@ -9,7 +9,7 @@ use palisade_jobs::notify;
 
 use crate::command::{CommandError, CommandResult, print};
 
-/// Show the newest notifications, and what each channel has answered.
+/// List recent notifications, and each channel's response.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Print JSON.

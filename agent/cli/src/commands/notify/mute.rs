@@ -8,10 +8,12 @@ use palisade_config::OrderKind;
 use crate::command::{CommandResult, NO_REASON};
 use crate::orders;
 
-/// Send no notification for a time, not even about an outage. Incidents that are still open at its end are sent then.
+/// Mute all notifications for a while, even about outages.
+///
+/// Incidents that are still open when the mute ends are sent then.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// For how long, such as 30min. At most 24h.
+    /// How long to mute notifications, such as 30min. At most 24h.
     #[arg(long = "for", value_name = "TIME", default_value = "1h")]
     length: String,
     /// The reason, for the audit log.

@@ -12,7 +12,9 @@ use crate::config_files::{CONFIG_PATH, load_config_without_fallback};
 use crate::hosts::combine_errors;
 use crate::orders::unknown_name_error;
 
-/// Send a test that reads like a real outage from this host, and show what the server answers. Run it on every host.
+/// Send a test notification from this host, and show the server's response.
+///
+/// The notification looks like a real outage. Run this command on every host.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The channel's name in the configuration. By default, all channels.

@@ -8,7 +8,7 @@ use palisade_config::OrderKind;
 use crate::command::CommandResult;
 use crate::orders;
 
-/// End a mute early.
+/// Resume notifications now.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The reason, for the audit log.

@@ -12,7 +12,7 @@ use palisade_jobs::{notes, plan};
 use crate::command::{CommandError, CommandResult};
 use crate::plans::{self, FollowOptions, RestorePointOption};
 
-/// Answer a plan that waits: at a question, or after a step that has failed or was interrupted.
+/// Answer a plan that is waiting at a question, or after a failed or interrupted step.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The plan's name.
@@ -20,8 +20,8 @@ pub(crate) struct Options {
     /// The answer. It may be left out with --at or --snapshot.
     #[arg(value_enum, ignore_case = true, required_unless_present_any = ["at", "snapshot"])]
     answer: Option<Answer>,
-    /// The question that you answer, as the plan has named it, such as 4.2.0. If the plan has gone on since, the answer is rejected. By
-    /// default, the question at which the plan waits now.
+    /// The ID of the question, as shown by the plan, such as 4.2.0. The answer is rejected if the plan has
+    /// moved on. Defaults to the current question.
     #[arg(long, value_name = "ID")]
     question: Option<QuestionId>,
     #[command(flatten)]
@@ -35,15 +35,15 @@ pub(crate) struct Options {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Answer {
-    /// Go on after a question.
+    /// Continue after a question.
     Yes,
-    /// End the plan where it is.
+    /// Stop the plan at this step.
     No,
     /// Repeat the step.
     Again,
-    /// Go on without the step.
+    /// Skip the step.
     Skip,
-    /// Take the steps back, the last one first.
+    /// Undo the steps in reverse order.
     Undo,
 }
 

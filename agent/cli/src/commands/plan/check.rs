@@ -18,7 +18,10 @@ use crate::config_files::{CONFIG_PATH, load_config_without_fallback};
 use crate::hosts::{HostConnections, from_cluster};
 use crate::{agent_socket, plans, witness_host};
 
-/// Check whether plans could run: their programs on every member, and their logins and room on this host. Nothing is changed.
+/// Check that plans can run, without changing anything.
+///
+/// The command checks that their programs exist on every member, and tests logins and free space on this
+/// host.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The plan's name. By default, all plans of the configuration.

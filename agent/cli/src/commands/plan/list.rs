@@ -11,7 +11,7 @@ use crate::agent_socket;
 use crate::command::{CommandResult, format_table, print};
 use crate::config_files::{CONFIG_PATH, load_config};
 
-/// List the plans of the configuration and the shipped ones, each with the state of its last run.
+/// List the configured and built-in plans, with the result of their last run.
 #[derive(Debug, Args)]
 pub(crate) struct Options {}
 

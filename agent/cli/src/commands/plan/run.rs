@@ -17,7 +17,9 @@ use crate::command::{CommandError, CommandResult, NO_REASON, print};
 use crate::plans::{self, FollowOptions, RestorePointOption};
 use crate::{agent_socket, terminal};
 
-/// Run a plan, and show its steps until it ends or waits for an operator. Exit status 1: it has not come to its end.
+/// Run a plan, and follow it until it ends or needs an operator.
+///
+/// Exits with 1 if the plan did not complete.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The plan's name.
@@ -30,8 +32,10 @@ pub(crate) struct Options {
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
-    /// If the plan is running already, follow that run instead of failing. For `power-down`, this is the command of upsmon: it concerns only
-    /// the hosts on this host's UPS, has a deadline, and returns when this host shuts down.
+    /// If the plan is already running, follow that run instead of failing.
+    ///
+    /// With `power-down`, this is the command for upsmon to run: it affects only the hosts on this host's
+    /// UPS, has a deadline, and returns when this host shuts down.
     #[arg(long, conflicts_with_all = ["at", "snapshot"])]
     join: bool,
     #[command(flatten)]

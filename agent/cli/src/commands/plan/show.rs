@@ -14,7 +14,7 @@ use palisade_jobs::{notes, plan};
 use crate::command::{CommandResult, print, write_new_file};
 use crate::plans;
 
-/// Show the steps of a plan with the commands that do them by hand, and its last run.
+/// Show a plan's steps, the equivalent manual commands, and its last run.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The plan's name.
@@ -22,7 +22,7 @@ pub(crate) struct Options {
     /// Print JSON.
     #[arg(long, conflicts_with = "html")]
     json: bool,
-    /// Write the plan into this file, as a page to print.
+    /// Write the plan to this file as a printable page.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
 }

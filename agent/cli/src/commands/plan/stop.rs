@@ -5,7 +5,9 @@ use clap::Args;
 use crate::command::{CommandResult, NO_REASON};
 use crate::plans;
 
-/// End a plan where it is. The command waits until the program of its step has ended. Nothing is taken back.
+/// Stop a plan at its current step, without undoing anything.
+///
+/// The command waits until the program of that step has exited.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The plan's name.

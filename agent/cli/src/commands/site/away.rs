@@ -11,10 +11,12 @@ use crate::command::{CommandResult, NO_REASON};
 use crate::order_effect::{OrderEffect, WaitOptions};
 use crate::{agent_socket, orders};
 
-/// Move all workloads away from a site. Its hosts stay members, and take no workloads until `palisade site back`.
+/// Move all workloads away from a site.
 ///
-/// If the site is lost, this command lets workloads with `other_site = "operator"` start at the other site. They still start only after
-/// the hosts of the lost site are confirmed off.
+/// Its hosts stay members, but run no workloads until `palisade site back`.
+///
+/// If the site has failed, this command allows workloads with `other_site = "operator"` to start at the other
+/// site. They still start only after the failed site's hosts are confirmed off.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The site's name in the configuration.

@@ -16,9 +16,10 @@ use crate::config_files::{CONFIG_PATH, load_config};
 use crate::order_effect::{self, OrderEffect, WaitOptions};
 use crate::{agent_socket, backups, orders};
 
-/// Let a site run workloads again, and fail back those whose first host is there, the highest priority first.
+/// Let a site run workloads again, and fail its workloads back.
 ///
-/// A workload whose data is replicated moves when its replica there is in sync. If the command is interrupted, run it again.
+/// Workloads whose preferred host is at the site move back in order of priority. A replicated workload moves
+/// once its replica there is in sync. If the command is interrupted, run it again.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The site's name in the configuration.

@@ -20,9 +20,10 @@ use crate::command::{CommandResult, format_table, print};
 use crate::config_files::load_config_with_text;
 use crate::{agent_socket, orders};
 
-/// Show what would happen if a site lost its power now, with its BMCs. Changes nothing.
+/// Predict what would happen if a site lost all power now, including its BMCs.
 ///
-/// The exit status is 0 if the other site would run all workloads without an operator, and 1 otherwise.
+/// Nothing is changed. Exits with 0 if the other site would take over all workloads automatically, and with 1
+/// otherwise.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The site's name in the configuration.

@@ -7,10 +7,11 @@ use crate::command::{CommandError, CommandResult};
 use crate::config_files::load_config_with_text;
 use crate::membership::removal::remove;
 
-/// Remove all hosts of a site from the cluster, which has no sites afterwards.
+/// Remove all hosts of a site, leaving a cluster without sites.
 ///
-/// Run this command as root on a host of the site that stays. The workloads of members move away first. Hosts that are confirmed off need
-/// not answer. You see all changes, and are asked once, before anything changes. If the command is interrupted, run it again.
+/// Run this command as root on a host at the remaining site. Workloads are moved away first. Hosts that are
+/// confirmed off do not need to be reachable. The command shows all changes and asks for confirmation first.
+/// If it is interrupted, run it again.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The site's name in the configuration.

@@ -10,7 +10,7 @@ use crate::command::{CommandError, CommandResult, print};
 use crate::status_report::sites::{SiteRow, format_sites};
 use crate::{agent_socket, orders};
 
-/// Show for each site its state, its hosts, and the workloads that run there.
+/// Show the state, hosts and workloads of each site.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Print JSON.

@@ -21,13 +21,14 @@ use crate::host_watchdog::{CONTINUATION_UNIT, KERNEL_PARAMETER, WatchdogFacts, W
 use crate::hosts::{HostConnections, PROGRAM_NAME, TargetHost, from_cluster};
 use crate::{remote_tasks, terminal};
 
-/// Test the watchdog of each host in turn, which resets the host. Then add the watchdogs to the configuration.
+/// Test each host's watchdog by resetting the host, then add the watchdogs to the configuration.
 ///
-/// In a running cluster, each host is drained first. This host comes last, and another host finishes the work. Run the command again to see
-/// the result, or after a failure: a host that has passed is not reset again.
+/// In a running cluster, each host is drained first. This host is tested last, and another host finishes the
+/// setup. Run the command again to see the result, or to continue after a failure. Hosts that have passed are
+/// not reset again.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The hosts are virtual machines, and you promise that they are never paused or migrated.
+    /// The hosts are VMs, and you guarantee that they are never paused or migrated.
     #[arg(long)]
     never_paused: bool,
     /// Reset the hosts without asking.

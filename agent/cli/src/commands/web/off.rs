@@ -7,7 +7,7 @@ use clap::Args;
 use super::files::systemctl;
 use crate::command::{CommandError, CommandResult, print};
 
-/// Stop the web UI and the HTTP API, also after a reboot. The settings and the tokens stay.
+/// Stop and disable the web UI and the HTTP API. Settings and tokens are kept.
 #[derive(Debug, Args)]
 pub(crate) struct Options {}
 

@@ -8,7 +8,7 @@ use palisade_client::join_with_and;
 use super::files::SettingsFolder;
 use crate::command::{CommandError, CommandResult, print};
 
-/// Revoke a token. Browsers that have logged in with it are logged out at once.
+/// Revoke a token, and immediately log out the browsers that use it.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The name of the token.

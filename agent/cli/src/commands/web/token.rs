@@ -15,12 +15,15 @@ use crate::time::parse_duration_ms;
 
 pub(super) const DEFAULT_VALIDITY: &str = "365days";
 
-/// Make a token for a person or a program, and print it once. An older token of this name is revoked.
+/// Create a token for a person or a program.
+///
+/// The token is shown only once. An existing token with the same name is revoked.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The name of the person or the program. The audit log names the operator of a command by it.
+    /// The name of the person or program. The audit log records commands under this name.
     name: String,
-    /// view: may read everything. drill: may also run drills. operate: may also give commands, such as a fence. admin: may also confirm that a host is off.
+    /// view: can read everything. drill: can also run drills. operate: can also run commands, such as fence.
+    /// admin: can also confirm that a host is off.
     #[arg(long, default_value = "view")]
     role: TokenRole,
     /// How long the token is valid.

@@ -28,12 +28,14 @@ use crate::order_effect::{OrderEffect, WaitOptions};
 use crate::terminal::require_confirmation;
 use crate::{agent_socket, remote_tasks};
 
-/// Protect a service, a container or a Compose project, with its virtual IP and its health check.
+/// Protect a service, container or Compose project, with a virtual IP and a health check.
 ///
-/// Install the service on its hosts first. The command shows the new lines of cluster.toml, and asks. It then stops and disables the
-/// service on these hosts, pushes the file, and waits until the cluster has started the service on one of them. Its data is not replicated.
+/// Install the service on its hosts first. The command shows the new lines for cluster.toml, and asks for
+/// confirmation. It then stops and disables the service on those hosts, pushes the configuration, and waits
+/// until the cluster has started the service on one of them. The service's data is not replicated.
 ///
-/// If you agree, the service then runs on each host in turn, and ends on the preferred one. If a host fails this trial, everything is put back.
+/// If you agree to a trial, the service then runs on each host in turn, ending on the preferred one. If it
+/// fails on any host, all changes are rolled back.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("parts").required(true).multiple(true))]
 #[command(after_help = examples!(
@@ -58,13 +60,14 @@ pub(crate) struct Options {
     /// The health check: a URL that must answer with a status of 2xx or 3xx, or a TCP port that must accept connections.
     #[arg(long, value_name = "URL|IP:PORT")]
     check: Option<HealthCheckOption>,
-    /// The hosts that may run the workload, the preferred one first. By default all, beginning with one that runs the service now.
+    /// The hosts that may run the workload, in order of preference. Defaults to all hosts, starting with one
+    /// that already runs the service.
     #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
     hosts: Vec<String>,
-    /// Do not ask for confirmation. The trial then needs --trial.
+    /// Do not ask for confirmation. The trial is skipped unless you add --trial.
     #[arg(long)]
     yes: bool,
-    /// Run the workload on each of its hosts in turn, without a question.
+    /// Test failover by running the workload on each of its hosts in turn, without asking.
     #[arg(long, conflicts_with = "no_wait")]
     trial: bool,
     #[command(flatten)]

@@ -31,10 +31,11 @@ const REPLICA_READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The poll interval, which also limits the precision of the measured time that a workload takes to stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Test the failover of a workload: run it on each of its hosts in turn, and bring it back.
+/// Test failover by running a workload on each of its hosts in turn.
 ///
-/// Each move interrupts the clients, as a switchover does. The command checks that the workload answers on each host, also from the other
-/// hosts, and measures its stop. It refuses a service whose data would stay behind, because clients would get stale data.
+/// The workload ends up where it started. Each move interrupts clients, like a switchover. The command checks
+/// that the workload responds on each host and is reachable from the others, and measures how long it takes
+/// to stop. It refuses to test a service whose data would stay behind, because clients would see stale data.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("workload trial web"))]
 pub(crate) struct Options {

@@ -25,10 +25,11 @@ use crate::{agent_socket, hand_back, orders, remote_tasks};
 
 const REASON: &str = "palisade workload remove";
 
-/// Take a service or a container out of the cluster, and hand it back to the host that runs it.
+/// Remove a service or container from the cluster, and leave it running on its host.
 ///
-/// The cluster stops the workload, and every host gets the configuration without it. Its units and containers then start again on that host,
-/// and the units are enabled there. Its virtual IP is removed. A stopped workload stays stopped. No data is deleted.
+/// The cluster stops the workload, and removes it from the configuration on every host. Its units and
+/// containers are then started again on the same host, and the units are enabled there. Its virtual IP is
+/// removed. A stopped workload stays stopped. No data is deleted.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("workload remove web"))]
 pub(crate) struct Options {

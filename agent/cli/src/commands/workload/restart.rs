@@ -24,16 +24,18 @@ use crate::{agent_socket, terminal};
 /// The poll interval is short, because it adds to the downtime of the workload.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Stop a running workload, start it again, and wait until it passes its health check.
+/// Restart a workload, and wait until it passes its health check.
 ///
-/// The cluster chooses the host as at every start, and the command names it. If you interrupt the command, the workload is still started
-/// again. For a replicated PostgreSQL database, use `palisade replica restart`, which also restarts the standbys.
+/// The cluster chooses the host, as for any start, and the command reports it. If you interrupt the command,
+/// the workload is still started again. For a replicated PostgreSQL database, use `palisade replica restart`,
+/// which also restarts the standbys.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("workload restart web"))]
 pub(crate) struct Options {
     #[command(flatten)]
     on: WorkloadOrderOptions,
-    /// Do not ask for confirmation if other workloads depend on this one, or if it may change its host.
+    /// Do not ask for confirmation, even if other workloads depend on this one, or it may move to another
+    /// host.
     #[arg(long)]
     yes: bool,
 }
