@@ -8,6 +8,7 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 pub(crate) use palisade_client::format_duration;
 use palisade_os::file::ReadError;
@@ -120,6 +121,37 @@ pub(crate) fn print(text: &str) {
     drop(stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()));
 }
 
+/// Tells the operator what a command is waiting for, so that it does not appear to hang.
+pub(crate) struct WaitNotice {
+    quiet_since: Instant,
+    last_message: String,
+}
+
+impl WaitNotice {
+    /// How long a wait has to last before it is reported, and the shortest time between two reports.
+    const DELAY: Duration = Duration::from_secs(10);
+
+    pub(crate) fn start() -> Self {
+        Self { quiet_since: Instant::now(), last_message: String::new() }
+    }
+
+    /// Prints `state`, the reason for the wait, on standard error if a report is due.
+    pub(crate) fn update(&mut self, state: &str) {
+        if self.is_due(state, Instant::now()) {
+            eprintln!("Waiting: {state}");
+        }
+    }
+
+    fn is_due(&mut self, state: &str, now: Instant) -> bool {
+        if now.duration_since(self.quiet_since) < Self::DELAY || state == self.last_message {
+            return false;
+        }
+        self.quiet_since = now;
+        state.clone_into(&mut self.last_message);
+        true
+    }
+}
+
 /// Formats rows as left-aligned columns that are two spaces apart.
 pub(crate) fn format_table(rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
@@ -159,6 +191,17 @@ pub(crate) fn write_new_file(path: &Path, bytes: &[u8]) -> Result<(), CommandErr
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wait_is_reported_after_a_delay_and_then_only_if_it_changes() {
+        let mut notice = WaitNotice::start();
+        let start = notice.quiet_since;
+        for (seconds, state, is_due) in
+            [(9, "a", false), (10, "a", true), (15, "b", false), (25, "a", false), (26, "b", true)]
+        {
+            assert_eq!(notice.is_due(state, start + Duration::from_secs(seconds)), is_due, "{seconds}");
+        }
+    }
 
     #[test]
     fn tables_and_durations_are_formatted() {

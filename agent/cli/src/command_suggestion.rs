@@ -48,7 +48,10 @@ const FOREIGN_COMMAND_TIPS: [(&str, &str); 19] = [
         "migrate,promote,relocate,guest migrate,guest move,workload migrate,workload failover,replica promote",
         "to move a workload to another host, run `palisade workload move NAME --to HOST`",
     ),
-    ("reboot,host reboot", "to check whether a host can be rebooted safely, run `palisade status --before-reboot HOST`"),
+    (
+        "reboot,host reboot",
+        "to check whether a host can be rebooted safely, run `palisade status --before-reboot HOST`",
+    ),
     ("snapshots,backup snapshots", "to list the snapshots of a backup, run `palisade backup list NAME`"),
     (
         "workload logs,workload reload",

@@ -117,7 +117,11 @@ mod tests {
         for command in CommandLine::command().get_subcommands() {
             let name = command.get_name();
             let is_listed = !command.is_hide_set() && preferred_name(name) == name;
-            assert_eq!(help.matches(&format!("\n  {name} ")).count(), usize::from(is_listed), "{name}: {help}");
+            assert_eq!(
+                help.matches(&format!("\n  {name} ")).count(),
+                usize::from(is_listed),
+                "{name}: {help}"
+            );
         }
         assert!(help.lines().all(|line| line.len() <= DEFAULT_COLUMNS), "{help}");
     }

@@ -59,7 +59,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     for host in hosts_with_missing_times(&rows, &status.host) {
         match agent_socket::status_of_host(socket, host) {
             Ok(peer_status) => add_peer_times(&mut rows, &peer_status),
-            Err(error) => eprintln!("warning: the times of {host} are missing: {}", error.message),
+            Err(error) => eprintln!("warning: cannot get the times from {host}: {}", error.message),
         }
     }
 
@@ -127,13 +127,13 @@ fn peer_running_workload<'a>(status: &Status, workload: &'a WorkloadStatus) -> O
 
 fn format_addresses(local_host: &str, rows: &[AddressRow<'_>]) -> String {
     if rows.is_empty() {
-        return "no workload has an address\n".to_owned();
+        return "no workload has a virtual IP\n".to_owned();
     }
     let mut table = vec![["ADDRESS", "WORKLOAD", "HOST", "SINCE", "ANNOUNCED"].map(str::to_owned).to_vec()];
     for row in rows {
         let (since, announced) = match row.host {
             Some(host) if host != local_host && row.held_ms.is_none() => {
-                ("not known here".to_owned(), "not known here".to_owned())
+                ("unknown".to_owned(), "unknown".to_owned())
             }
             Some(_) => (format_ago(row.held_ms), format_ago(row.announced_ms)),
             None => ("-".to_owned(), "-".to_owned()),
@@ -191,11 +191,11 @@ mod tests {
         assert_eq!(
             format_addresses(&status.host, &address_rows(&status)),
             "\
-ADDRESS    WORKLOAD  HOST  SINCE           ANNOUNCED
-10.0.0.50  db        a     1 min ago       1.2 s ago
-fd00::51   web       c     not known here  not known here
-10.0.0.52  log       none  -               -
-10.0.0.53  vm        none  -               -
+ADDRESS    WORKLOAD  HOST  SINCE      ANNOUNCED
+10.0.0.50  db        a     1 min ago  1.2 s ago
+fd00::51   web       c     unknown    unknown
+10.0.0.52  log       none  -          -
+10.0.0.53  vm        none  -          -
 
 To see the missing times, run `palisade address list` on c
 "
@@ -224,6 +224,6 @@ To see the missing times, run `palisade address list` on c
         status.workloads[0].transitioning_hosts = vec!["b".to_owned()];
         assert_eq!(address_rows(&status)[0].host, Some("c"));
         status.workloads.clear();
-        assert_eq!(format_addresses(&status.host, &address_rows(&status)), "no workload has an address\n");
+        assert_eq!(format_addresses(&status.host, &address_rows(&status)), "no workload has a virtual IP\n");
     }
 }

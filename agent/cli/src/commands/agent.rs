@@ -25,7 +25,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     // `exec` keeps the process id and the file descriptors, so systemd's supervision and watchdog carry over.
     let error = Command::new(&program).arg(config).exec();
     Err(CommandError::failed(format!(
-        "cannot start the agent: {}: {error}. Install the whole package `palisade`, which has both programs",
+        "cannot start the agent: {}: {error}. Install the complete `palisade` package, which contains both programs",
         program.display()
     )))
 }

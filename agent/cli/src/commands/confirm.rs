@@ -167,7 +167,9 @@ fn unconfirmed_hosts_at(status: &Status, site: &str) -> Result<Vec<String>, Comm
         .map(|host| host.name.clone())
         .collect();
     if unconfirmed.is_empty() {
-        print(&format!("no host of site {site} needs a statement: each is confirmed off or has left\n"));
+        print(&format!(
+            "there is nothing to confirm: every host at site {site} is confirmed off or has left\n"
+        ));
     }
     Ok(unconfirmed)
 }

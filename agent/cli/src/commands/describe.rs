@@ -161,14 +161,14 @@ fn format_tables(
     let Some(lan) = lan else {
         text.push_str(
             "\n# No BMC with an IPv4 address was found. If /dev/ipmi0 is missing, run `modprobe -a ipmi_si ipmi_devintf` and try again.\n\
-             # `man 5 palisade.toml` has the settings of a [[device]].\n",
+             # For the settings of a [[device]], see `man 5 palisade.toml`.\n",
         );
         return text;
     };
     let _ = write!(
         text,
         "\n[[device]]\nname = {}\nkind = \"ipmi\"\nfences = {}\naddress = \"{}:{BMC_PORT}\"\n\
-         user = \"palisade\"                    # an account of the BMC with operator privilege\n\
+         user = \"palisade\"                    # a BMC account with operator privilege\n\
          password = {{ file = {} }}\n",
         quote_toml(&format!("bmc-{name}")),
         quote_toml(name),
@@ -178,7 +178,7 @@ fn format_tables(
     match bmc_identity {
         Some(identity) => drop(writeln!(text, "{}", identity.to_toml())),
         None => text.push_str(
-            "guid = \"0000000000000000000000000000000a\"   # an example: `palisade check fences` names the right one\n",
+            "guid = \"0000000000000000000000000000000a\"   # an example: `palisade check fences` prints the right one\n",
         ),
     }
     if bmc_login::best_cipher_suite(&lan.cipher_suites) == 3 {

@@ -78,7 +78,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
 
     let add_retry_advice = |error: CommandError| CommandError {
         message: format!(
-            "{}\npalisade: the command has not finished, and workloads may be stopped. Correct the cause, then run it again",
+            "{}\npalisade: the command has not finished, and workloads may be stopped. Fix the cause, then run it again",
             error.message
         ),
         ..error
@@ -125,8 +125,7 @@ fn connect_to_hosts(cluster: Option<&Cluster>) -> Result<HostConnections, Comman
     hosts.sort_by_key(|host| host.ssh_destination.is_none());
     HostConnections::connect_all(hosts).map_err(|error| CommandError {
         message: format!(
-            "{}\npalisade: nothing was done, because a host that keeps its configuration could fence the others later. If a host is gone for \
-             good, first run `palisade host remove` for it. Or run `palisade destroy --local` on each host",
+            "{}\npalisade: nothing was done, because a host that keeps its configuration could fence the others later. If a host is permanently gone, first run `palisade host remove` for it. Or run `palisade destroy --local` on each host",
             error.message
         ),
         ..error
@@ -152,9 +151,9 @@ fn check_same_cluster(
                 || !machines.iter().any(|machine| Some(machine) == local_machine.as_ref())
         });
         if MachineId::parse(&facts.machine_uuid) != cluster.host_named(name).map(|host| host.machine_id) {
-            errors.push(format!("{name}: ssh reaches another machine than the one in {CONFIG_PATH}"));
+            errors.push(format!("{name}: ssh reaches a different machine from the one in {CONFIG_PATH}"));
         } else if is_foreign {
-            errors.push(format!("{name} belongs to a cluster that does not have this host"));
+            errors.push(format!("{name} belongs to a cluster that does not include this host"));
         }
     }
     if errors.is_empty() {
@@ -205,19 +204,17 @@ fn describe_consequences(
             );
         }
     }
-    text += "The agents are stopped and disabled. The keys, the passwords of the BMCs and root's logins between the hosts are deleted.\n\
-             The data of the workloads, the backups and their passwords stay. cluster.toml and the audit log are set aside.\n";
+    text += "The agents are stopped and disabled. The keys, the BMC passwords and root's ssh keys between the hosts are deleted.\n\
+             The data of the workloads, the backups and their passwords are kept. cluster.toml and the audit log are moved aside.\n";
     let Some(cluster) = cluster else { return text };
     for workload in cluster.workloads.iter().filter(|workload| workload.is_replicated()) {
         text += &format!(
-            "warning: {} keeps its settings for replication. While the cluster runs, `palisade replica remove` or `palisade guest remove` \
-             takes them back\n",
+            "warning: {} keeps its replication settings. To remove them, run `palisade replica remove` or `palisade guest remove` while the cluster is still running\n",
             workload.name
         );
     }
     if cluster.hosts.len() > host_names.len() {
-        text += "warning: another host that still has this one in its configuration may fence it. First run `palisade host remove` there, or \
-                 stop its agent for good\n";
+        text += "warning: another host that still has this one in its configuration may fence it. First run `palisade host remove` there, or stop its agent permanently\n";
     }
     text
 }
@@ -271,10 +268,10 @@ fn clean_hosts(hosts: &HostConnections, cluster: Option<&Cluster>) -> Result<Vec
         let kept_paths: Vec<String> =
             report.set_aside_paths.iter().map(|path| path.display().to_string()).collect();
         if kept_paths.is_empty() {
-            print(&format!("{} has no cluster\n", host.name));
+            print(&format!("{} is not in a cluster\n", host.name));
         } else {
             print(&format!(
-                "{} has no cluster any more, and keeps {}\n",
+                "{} is no longer in a cluster. These files were kept: {}\n",
                 host.name,
                 join_with_and(&kept_paths)
             ));

@@ -82,7 +82,7 @@ fn describe_outcome(
         let name = &host.name;
         if !supports_acknowledgement(name) {
             warnings += &format!(
-                "warning: {name} has an earlier release or does not answer, and may still stop its workloads. {DISARM_PENDING_WARNING}\n"
+                "warning: {name} runs an older release or is unreachable, and may still stop its workloads. {DISARM_PENDING_WARNING}\n"
             );
         }
     }
@@ -90,7 +90,7 @@ fn describe_outcome(
         return Ok(warnings);
     }
     Ok(format!(
-        "all hosts have acknowledged it. Work on the network is safe for {}\n",
+        "all hosts have acknowledged. You can safely work on the network for {}\n",
         format_duration(remaining_ms)
     ))
 }
@@ -106,9 +106,11 @@ mod tests {
         let b = || "b".to_owned();
         let hosts = vec![HostStatus { name: b(), state: HostState::Member, ..HostStatus::default() }];
         let mut status = Status { hosts, disarmed_remaining_ms: Some(60_000), ..Status::default() };
-        assert!(describe_outcome(&status, |_| true).unwrap().contains("is safe for 1 min"));
         assert!(
-            describe_outcome(&status, |_| false).unwrap().starts_with("warning: b has an earlier release")
+            describe_outcome(&status, |_| true).unwrap().contains("safely work on the network for 1 min")
+        );
+        assert!(
+            describe_outcome(&status, |_| false).unwrap().starts_with("warning: b runs an older release")
         );
         status.disarm_unacknowledged_by.push(b());
         assert!(describe_outcome(&status, |_| true).unwrap().contains("b is unreachable"));

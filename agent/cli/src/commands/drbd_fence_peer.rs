@@ -14,7 +14,7 @@ pub(crate) struct Options {}
 pub(crate) fn run(_: &Options) -> CommandResult {
     let resource = std::env::var("DRBD_RESOURCE").map_err(|_| {
         CommandError::failed(
-            "DRBD runs this command when it has lost the other host. Write it into the section `handlers` of the DRBD resource: `fence-peer \"/usr/bin/palisade drbd-fence-peer\";`",
+            "DRBD runs this command when it loses contact with its peer. Add it to the `handlers` section of the DRBD resource: `fence-peer \"/usr/bin/palisade drbd-fence-peer\";`",
         )
     })?;
     Ok(palisade_replication::fence_peer(&resource))

@@ -80,7 +80,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     }
     if usage.parts.is_empty() {
         return Err(CommandError::failed(format!(
-            "{host} has not checked its parts: its agent has just started, or is older than version 0.5"
+            "{host} has not checked its hardware yet: its agent has just started, or is older than version 0.5"
         )));
     }
 
@@ -113,7 +113,7 @@ fn format_parts(usage: &HostUsage, max_healthy_parts: usize, readings_width: usi
         let mut readings = group.notes;
         readings.extend(group.healthy_part_values.into_iter().take(max_healthy_parts));
         if hidden_count > 0 {
-            readings.push(format!("and {hidden_count} more, which --all shows"));
+            readings.push(format!("and {hidden_count} more (use --all to list them)"));
         }
         add_entry(group.group.name(), group.state_label, readings);
     }
@@ -142,7 +142,7 @@ fn describe_evacuation(host: &str) -> Result<String, CommandError> {
     for EvacuationMove { workload, targets } in evacuation::plan_moves(&cluster, &status, &member_parts) {
         lines += &match targets {
             Ok(hosts) => format!(
-                "{workload} is to move to {}. `journalctl -u palisade-job@evacuate` on {host} shows each failed attempt\n",
+                "{workload} will move to {}. To see failed attempts, run `journalctl -u palisade-job@evacuate` on {host}\n",
                 hosts.join(" or ")
             ),
             Err(reason) => format!("{workload} stays on {host}, because {reason}\n"),

@@ -226,7 +226,7 @@ fn check_arguments_and_connect(
     if !includes_this_host {
         let local_name = this_host::host_name()?;
         return Err(CommandError::usage(format!(
-            "this host, {local_name}, is missing in the list of hosts: {}. Run `palisade init NAME HOST...` with the cluster's name first, then all hosts",
+            "this host, {local_name}, is missing from the list of hosts: {}. Run `palisade init NAME HOST...` with the cluster's name first, then all hosts",
             options.hosts.join(", ")
         )));
     }
@@ -269,7 +269,7 @@ fn find_links(
         );
     }
     if options.independent_links && !has_redundant_links(&links) {
-        return Err("--independent-links needs two networks that all hosts share, but they have only one. Leave the option out".to_owned());
+        return Err("--independent-links needs two networks that all hosts share, but they have only one. Omit the option".to_owned());
     }
     Ok(links)
 }
@@ -341,7 +341,7 @@ fn offer_additional_links(
             .zip(&*links)
             .filter_map(|(name, host_links)| Some(format!("{name} {}", host_links.get(network)?)));
         print(&format!(
-            "The hosts share another network: {}. It can be a further link between them.\n",
+            "The hosts share another network: {}. It can be used as an additional link.\n",
             addresses.collect::<Vec<_>>().join(", ")
         ));
         if !yes && terminal::is_interactive() && !terminal::ask_for_yes("Type yes to use it: ")? {
@@ -367,8 +367,8 @@ fn confirm_independent_links(options: &Options) -> Result<bool, CommandError> {
         return Ok(false);
     }
     print(
-        "Do the hosts stay connected when any one switch fails? With two VLANs of one switch, they do not.\n\
-         If they do, a failover by the watchdog can be a minute faster, but an outage of all links then kills the workloads after 3 s.\n",
+        "Do the hosts stay connected if any one switch fails? With two VLANs on one switch, they do not.\n\
+         If they do, failover by watchdog can be a minute faster, but the workloads are killed after 3 s if all links fail.\n",
     );
     terminal::ask_for_yes("Type yes if they do, or press Enter: ")
 }
@@ -376,17 +376,17 @@ fn confirm_independent_links(options: &Options) -> Result<bool, CommandError> {
 /// Tells the operator which commands to run next, depending on the fence devices and watchdogs of the hosts.
 fn next_steps(cluster: &Cluster, facts: &[HostFacts]) -> String {
     let power_loss_phrase =
-        "If a host loses its power together with its BMC, as by a pulled cord, its workloads";
+        "If a host and its BMC both lose power, for example because a cord is pulled, its workloads";
     if cluster.devices.is_empty() {
-        "Without a fence device, a failover waits until the lost host's watchdog has reset it, and no host can be switched off or on.\n\
+        "Without a fence device, a failover waits until the failed host's watchdog has reset it, and Palisade cannot power hosts off or on.\n\
          Run `palisade watchdog setup`, then `palisade start`\n".to_owned()
     } else if facts.iter().all(|host| host.watchdog.is_some()) {
         format!(
-            "Run `palisade start` next\n{power_loss_phrase} recover by themselves only after `palisade watchdog setup`\n"
+            "Run `palisade start` next\n{power_loss_phrase} recover automatically only after `palisade watchdog setup`\n"
         )
     } else {
         format!(
-            "Run `palisade start` next\nNot every host has a hardware watchdog. {power_loss_phrase} wait for `palisade confirm`. `palisade check hardware` shows what a host lacks\n"
+            "Run `palisade start` next\nNot every host has a hardware watchdog. {power_loss_phrase} wait for `palisade confirm`. To see what a host is missing, run `palisade check hardware`\n"
         )
     }
 }
@@ -401,7 +401,7 @@ fn running_guests_hint(hosts: &HostConnections) -> String {
     match names.as_slice() {
         [] => String::new(),
         names => format!(
-            "These guests run on the hosts: {}. To protect them without a restart, then run `palisade guest add --all`\n",
+            "These VMs are running on the hosts: {}. Once the cluster is started, run `palisade guest add --all` to protect them without a restart\n",
             names.join(", ")
         ),
     }
@@ -419,14 +419,13 @@ fn local_data_warnings(workloads: &[(String, String)], hosts: &[HostFacts]) -> V
         let Some((_, folder)) = data_folders.find(|(owner, _)| owner == unit) else { continue };
         warnings.push(if is_postgres_unit(unit) {
             format!(
-                "{unit} keeps its data in {} on the disks of each host. Before `palisade start`, run `palisade replica setup {name}` on the host \
-                 that has the data. Then another host keeps a replica of it",
+                "{unit} keeps its data in {} on each host's local disks. Before `palisade start`, run `palisade replica setup {name}` on the host \
+                 that has the data. Another host will then keep a replica",
                 folder.display()
             )
         } else {
             format!(
-                "{unit} keeps its data in {} on the disks of each host. When workload `{name}` moves to another host, it has the data of that host. To \
-                 let the data move too, put them on shared storage before `palisade start`: /usr/share/doc/palisade/manual/reference/workloads.md#where-the-data-lives",
+                "{unit} keeps its data in {} on each host's local disks. If workload `{name}` moves to another host, its data stays behind. To avoid that, put the data on shared storage before `palisade start`: /usr/share/doc/palisade/manual/reference/workloads.md#where-the-data-lives",
                 folder.display()
             )
         });

@@ -117,7 +117,7 @@ pub(crate) fn keygen(kind: Kind, out: Option<&Path>, config_path: &Path) -> Resu
         None => {}
         Some(Ok(cluster)) => print(&write_witness_file(cluster, path)?),
         Some(Err(reason)) => print(&format!(
-            "\nThe file for the witness's machine was not written: {reason}. Correct the cause, then run `palisade keygen witness`.\n"
+            "\nThe file for the witness's machine was not written: {reason}. Fix the cause, then run `palisade keygen witness`.\n"
         )),
     }
     Ok(())

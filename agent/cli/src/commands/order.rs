@@ -315,7 +315,7 @@ fn no_answer_message(
     match (was_sent, connection_error) {
         (true, None) => format!(
             "{recipient} has not answered within {} s. It may be down or not connected to the broker, or its cluster.toml may have no [orders]. \
-             Before you make a new command, check with `palisade why` on {recipient} that this one was not carried out",
+             Before you send a new command, check with `palisade why` on {recipient} that this one was not carried out",
             wait.as_secs()
         ),
         (true, Some(connection_error)) => {
@@ -338,7 +338,7 @@ fn read_order_file(file: &Path) -> Result<(String, SignableOrder), CommandError>
     let message = fs::read_to_string(file).map_err(|error| failed(error.to_string()))?;
     let (text, _) = split_signatures(&message);
     let order = SignableOrder::parse(text).map_err(|line| {
-        failed(format!("not a valid command: line {line} is wrong. Make one with `palisade order make`"))
+        failed(format!("not a valid command: line {line} is wrong. Create one with `palisade order make`"))
     })?;
     Ok((message, order))
 }

@@ -47,7 +47,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         && let Some(reason) = missing_key_message(&gather(&hosts, [])?, cluster)
     {
         print(&format!(
-            "note: {reason}, so the files go by ssh. The previous key must not protect a new one\n"
+            "note: {reason}, so the files are sent over ssh. A new key is never sent under the protection of the old one\n"
         ));
         hosts = HostConnections::connect_available(from_cluster(cluster)?)?;
     }

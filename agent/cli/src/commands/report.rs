@@ -73,7 +73,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         print(&format!("note: {note}\n"));
     }
     print(&format!(
-        "{} was written. Of the configuration, it has only settings that are known to be harmless. Look at its logs before you send it: they have names, addresses, and what your programs have printed\n",
+        "{} was written. It includes only those settings that are known to be safe to share. Review its logs before you send it: they contain names, addresses and the output of your programs\n",
         path.display()
     ));
     Ok(ExitCode::SUCCESS)
@@ -141,7 +141,7 @@ fn write_compressed_archive(
     if gzip.wait()?.success() {
         fill_result
     } else {
-        Err(io::Error::other("gzip has failed. Check that the disk has room"))
+        Err(io::Error::other("gzip failed. Check that the disk has free space"))
     }
 }
 

@@ -75,14 +75,14 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         }
 
         // Each host deletes an old key file only if its digest matches that of this host's copy.
-        let mut deletion_note = ", and the previous one is deleted";
+        let mut deletion_note = ", and the previous one was deleted";
         for (_, path) in old_keys.iter().filter(|key| rounds.last().is_some_and(|last| !last.contains(key))) {
             let key = Zeroizing::new(std::fs::read(path).map_err(|error| io_error(path.display(), &error))?);
             let removed = hosts.ask_all(&remote_tasks::remove_key(path, digest(&SHA256, &key).as_ref()))?;
             for (host, _) in hosts.all().iter().zip(removed).filter(|(_, is_removed)| !is_removed) {
                 deletion_note = "";
                 print(&format!(
-                    "note: {}: {} is not the previous key, so it stays\n",
+                    "note: {}: {} is not the previous key, so it was kept\n",
                     host.name,
                     path.display()
                 ));
@@ -94,7 +94,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     outdated_hosts::report_absent_hosts(&hosts);
     if !hosts.absent_hosts().is_empty() {
         print(
-            "note: if the disks of such a host may be in other hands, run `palisade host remove` for it, so that it gets no new key\n",
+            "note: if someone else may have such a host's disks, run `palisade host remove` for it, so that it does not receive the new key\n",
         );
     }
     Ok(ExitCode::SUCCESS)
@@ -124,12 +124,12 @@ fn plan_rotation(keys: &KeyList, table: &str) -> Result<Rotation, String> {
         (newest_id, newest_path)
     } else {
         let id = newest_id.checked_add(1).ok_or(
-            "the key has the id 255, which is the last one. Change it by hand to a key with the id 1",
+            "the key has the id 255, which is the highest possible. Change it by hand to a key with the id 1",
         )?;
         let path = Path::new(CONFIG_PATH).with_file_name(format!("{table}-{id}.key"));
         if path == newest_path {
             return Err(format!(
-                "{} is the name of the next key, but the present key has it. Rename the file",
+                "{} is the name of the next key, but the current key already uses it. Rename the file",
                 path.display()
             ));
         }

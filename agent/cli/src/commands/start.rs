@@ -13,16 +13,16 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use palisade_client::order_effect::OrderEffect;
+use palisade_client::order_effect::{EffectProgress, OrderEffect};
 use palisade_client::status::HostState;
 use palisade_client::verdict::{ClusterCondition, Problem, StatusWithVerdict};
 use palisade_client::{AGENT_SOCKET, Status};
 use palisade_config::{Cluster, ConfigWithText, FencingMode};
 use palisade_core::record::AlarmCode;
 use palisade_os::systemd::systemctl_argv;
-use palisade_os::wait::{PollResult, WaitError, until};
+use palisade_os::wait::{PollResult, WaitError, until, until_true};
 
-use crate::command::{CommandError, CommandResult, print};
+use crate::command::{CommandError, CommandResult, WaitNotice, print};
 use crate::config_files::load_config_with_text;
 use crate::host_facts::{gather, require_agent_units, require_same_config};
 use crate::hosts::{HostConnections, combine_errors, from_cluster};
@@ -39,8 +39,7 @@ const WORKLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// fence devices and the witness.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const ALREADY_ENFORCING_MESSAGE: &str = "--shadow cannot be used, because the fencing mode in cluster.toml is \"enforce\". Write `mode = \"shadow\"` \
-    under [fencing], run `palisade push`, then run this command again";
+const ALREADY_ENFORCING_MESSAGE: &str = "--shadow cannot be used, because the fencing mode in cluster.toml is \"enforce\". Set `mode = \"shadow\"` under [fencing], run `palisade push`, then run this command again";
 
 /// Start the cluster after `palisade init`.
 ///
@@ -103,7 +102,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     }
 
     // A timeout is not returned here, so that fencing is still enabled and the status is still printed.
-    let workloads_are_healthy = await_status(WORKLOAD_TIMEOUT, all_workloads_healthy).is_ok();
+    let workloads_are_healthy = await_healthy_workloads();
     if workloads_are_healthy && !running.is_empty() {
         print(&format!("the workloads are running again after {} s\n", stopped_at.elapsed().as_secs()));
     }
@@ -116,7 +115,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         // the workload was running before.
         None
     } else {
-        Some("not every workload answers".to_owned())
+        Some("not every workload is responding".to_owned())
     };
 
     print("\n");
@@ -124,7 +123,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     fencing_result?;
     match remaining_problem {
         None => Ok(ExitCode::SUCCESS),
-        Some(problem) => Err(CommandError::failed(format!("the cluster runs, but {problem}"))),
+        Some(problem) => Err(CommandError::failed(format!("the cluster is running, but {problem}"))),
     }
 }
 
@@ -196,7 +195,7 @@ fn start_agents(
     )
     .map_err(|error| CommandError {
         message: format!(
-            "{}\npalisade: an agent did not start. `journalctl -u palisade` on its host shows why",
+            "{}\npalisade: an agent did not start. To see why, run `journalctl -u palisade` on its host",
             error.message
         ),
         ..error
@@ -233,7 +232,7 @@ fn check_and_enforce_fencing(
     let in_shadow = config.cluster().fencing.mode == FencingMode::Shadow;
     if in_shadow && stay_in_shadow {
         print(
-            "the cluster is in shadow mode: fences are recorded, but no lost host is switched off. To end shadow mode, run `palisade enforce`\n",
+            "the cluster is in shadow mode: fences are recorded, but unreachable hosts are not powered off. To end shadow mode, run `palisade enforce`\n",
         );
         return Ok(());
     }
@@ -250,11 +249,11 @@ fn check_and_enforce_fencing(
     gaps.extend(hosts.ask_all(&remote_tasks::check_can_fence(None)).err().map(|error| error.message));
     if !gaps.is_empty() {
         let effect = if in_shadow {
-            "the cluster stays in shadow mode, so no lost host is switched off"
+            "the cluster stays in shadow mode, so unreachable hosts are not powered off"
         } else {
             "some hosts cannot be fenced, for the reasons above"
         };
-        gaps.push(format!("{effect}. Correct the causes, then run `palisade start` again"));
+        gaps.push(format!("{effect}. Fix the causes, then run `palisade start` again"));
         return Err(combine_errors(&gaps));
     }
     if in_shadow {
@@ -289,14 +288,36 @@ fn is_replicated_workload_down() -> bool {
     })
 }
 
-fn all_workloads_healthy(status: &Status) -> bool {
+/// Waits until every workload that should run passes its health check. Returns `false` after a timeout.
+fn await_healthy_workloads() -> bool {
+    let mut notice = WaitNotice::start();
+    until_true(WORKLOAD_TIMEOUT, POLL_INTERVAL, || {
+        let problem = match agent_socket::status(Path::new(AGENT_SOCKET)) {
+            Ok(status) => first_workload_problem(&status),
+            Err(error) => Some(error.message),
+        };
+        if let Some(problem) = &problem {
+            notice.update(problem);
+        }
+        problem.is_none()
+    })
+}
+
+/// Describes the first workload that should run but is not healthy.
+fn first_workload_problem(status: &Status) -> Option<String> {
     let status_of_host = |host: &str| agent_socket::status_of_host(Path::new(AGENT_SOCKET), host).ok();
     let mut expected_to_run = status
         .workloads
         .iter()
         .filter(|workload| workload.should_run() && workload.unmanaged_remaining_ms.is_none());
-    expected_to_run
-        .all(|workload| OrderEffect::Runs(&workload.name).overall_progress(status, status_of_host).is_done())
+    expected_to_run.find_map(|workload| {
+        match OrderEffect::Runs(&workload.name).overall_progress(status, status_of_host) {
+            EffectProgress::Done(_) => None,
+            EffectProgress::Pending(state) | EffectProgress::Stuck(state) | EffectProgress::Failed(state) => {
+                Some(state)
+            }
+        }
+    })
 }
 
 /// Whether this host has a quorum, and every host that is not in maintenance is a member.

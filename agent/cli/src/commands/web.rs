@@ -114,11 +114,11 @@ fn set_up(options: &Options) -> CommandResult {
 
     if tokens.tokens.is_empty() {
         token::create(&folder, FIRST_TOKEN_NAME, TokenRole::View, token::DEFAULT_VALIDITY)?;
-        print("For a token that may also give commands, run `palisade web token NAME --role operate`\n");
+        print("For a token that can also run commands, run `palisade web token NAME --role operate`\n");
     }
     print_connection_details(settings.listen, own_names)?;
     if !is_started {
-        print("This machine has no systemd, so start `palisade-web` by your service manager\n");
+        print("This machine has no systemd, so start `palisade-web` with your service manager\n");
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -208,7 +208,7 @@ fn install_and_restart(
         // An error is ignored here, so that the original failure is the one that is reported.
         drop(files::systemctl(&[if Path::new(SETTINGS_PATH).exists() { "restart" } else { "stop" }]));
     }
-    Err(CommandError { message: format!("{}. The previous settings stay", error.message), ..error })
+    Err(CommandError { message: format!("{}. The previous settings were kept", error.message), ..error })
 }
 
 fn read_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, CommandError> {
@@ -247,7 +247,7 @@ fn new_tls_identity(options: &Options, own_names: &[String]) -> Result<Option<Tl
             None if options.new_certificate => {}
             None => {
                 return Err(CommandError::usage(
-                    "the web UI has your own certificate. To replace it by a self-signed one, add --new-certificate",
+                    "the web UI uses your own certificate. To replace it with a self-signed one, add --new-certificate",
                 ));
             }
         }

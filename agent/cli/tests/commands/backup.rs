@@ -149,7 +149,7 @@ fn custom_programs_support_backups_and_sandboxed_restore_tests() {
         ),
     );
     assert!(host.palisade("backup prove shop").starts_with("restored snapshot "));
-    assert!(host.palisade("backup list shop").contains("AGE OF THE DATA"));
+    assert!(host.palisade("backup list shop").contains("DATA AGE"));
     host.palisade("backup verify shop");
 
     // The check program's output resembles a timeout and a full disk. Palisade must not derive the cause of
@@ -254,7 +254,7 @@ fn hooks_run_and_only_an_unreadable_file_makes_a_backup_incomplete() {
     let output = host.palisade("restore shop --as /run/copy --yes");
     assert!(
         output.contains("is passed over, because it is incomplete")
-            && output.contains("the copy of /run/shop is /run/copy/run/shop"),
+            && output.contains("/run/shop was restored to /run/copy/run/shop"),
         "{output}"
     );
     assert_eq!(host.shell("ls /run/copy/run/shop"), "dump\nempty\norders\n");

@@ -167,7 +167,7 @@ fn shrunk_backup_suspends_retention_until_accepted() {
         &host.palisade("backup run shop --routine"),
         "The newest backup has its usual size again",
     );
-    assert_contains(&host.palisade("backup accept shop --yes"), "The size to accept is 1.0 MiB");
+    assert_contains(&host.palisade("backup accept shop --yes"), "accept the new size of 1.0 MiB");
     assert!(!host.palisade("backup run shop --routine").contains("warning"));
     assert_eq!(backup_labels(&host, "second", ""), "proven own");
 }
@@ -203,7 +203,7 @@ fn repository_is_identified_by_its_id() {
     assert_eq!(backup_labels(&host, "first", ""), "own own");
     assert_contains(
         &host.palisade("backup adopt shop --yes"),
-        "This repository is not one that was here before",
+        "This is a different repository from the one that was here before",
     );
     host.shell("mount --bind /run/passwd /etc/passwd");
     assert_contains(&host.shell(&readiness_check), "backup shop: the saved files belong to nobody");

@@ -182,7 +182,7 @@ fn quorum_is_checked_again_after_the_prompt() {
     agent.set_status_field("quorate", true.into());
     terminal.type_line("h1");
     let screen = terminal.wait_for_text("ended first with 1");
-    assert!(screen.contains("and has a quorum"), "{screen}");
+    assert!(screen.contains("and has quorum"), "{screen}");
     agent.set_status_field("quorate", false.into());
     run_until_prompt("second");
     terminal.type_line("h0");
@@ -211,7 +211,7 @@ fn lying_bmc_or_unwritable_journal_fails_the_fence() {
     assert_eq!(output.status.code(), Some(1), "{printed}");
     assert!(
         printed.contains(
-            "NOT proven to be off: power: bmc-0: the device accepted the command but still reports `on`"
+            "NOT confirmed off: power: bmc-0: the device accepted the command but still reports `on`"
         ),
         "{printed}"
     );

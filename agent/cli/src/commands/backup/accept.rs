@@ -37,30 +37,28 @@ pub(crate) fn run(Options { name, reason, yes }: &Options) -> CommandResult {
     vanished.retain(|(_, losses)| !losses.is_empty());
     if shrunk.is_empty() && vanished.is_empty() {
         print(&format!(
-            "backup {name} has not shrunk, and none of its backups has vanished, so there is nothing to accept\n"
+            "backup {name} has not shrunk, and none of its snapshots is missing, so there is nothing to accept\n"
         ));
     }
 
     for (backup, losses) in vanished {
-        print(&format!("The loss to accept: {}.\n", losses.join(". ")));
+        print(&format!("You are about to accept this loss: {}.\n", losses.join(". ")));
         if !yes && !terminal::ask_for_yes("Type yes to continue: ")? {
             return Err(CommandError::failed("nothing was accepted, because you did not answer yes"));
         }
         backup.accept_vanished(&operator_reason(reason.as_deref()))?;
-        print(
-            "the loss is accepted. The next backup and the next check of the repository no longer warn of it\n",
-        );
+        print("the loss is accepted. Future backups and repository checks will not warn about it\n");
     }
 
     for (backup, (cause, size)) in shrunk {
         print(&format!(
-            "No old backups are deleted, because {cause}.\nThe size to accept is {size}. `keep` then also deletes larger backups.\n"
+            "Old backups are not being deleted, because {cause}.\nIf you accept the new size of {size}, retention will also delete the larger backups.\n"
         ));
         if !yes && !terminal::ask_for_yes("Type yes to continue: ")? {
             return Err(CommandError::failed("the size was not accepted, because you did not answer yes"));
         }
         backup.accept_size(&size, &operator_reason(reason.as_deref()))?;
-        print("the size is accepted. The next backup deletes the old ones\n");
+        print("the size is accepted. The next backup will delete the expired ones\n");
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -56,13 +56,13 @@ pub(crate) fn run(Options { name, snapshot, cluster, reason, yes }: &Options) ->
         print(&describe_adoption(adoption));
     }
     if !adoptions.is_empty() {
-        print("Go on only if no other cluster has made these backups, or still uses them.\n");
+        print("Continue only if no other cluster made these backups or still uses them.\n");
         if !yes && !terminal::ask_for_yes("Type yes to continue: ")? {
             return Err(CommandError::failed("nothing was adopted, because you did not answer yes"));
         }
     } else if errors.is_empty() {
         print(&format!(
-            "there is nothing to adopt. `palisade backup list {name}` shows whose each backup is\n"
+            "there is nothing to adopt. To see who owns each backup, run `palisade backup list {name}`\n"
         ));
     }
 
@@ -79,11 +79,11 @@ fn describe_adoption(adoption: &BackupAdoption<'_>) -> String {
     let BackupAdoption { is_new_repository, snapshots, outdated_count, .. } = adoption;
     let mut text = format!("{}:\n", adoption.repository_location());
     if *is_new_repository {
-        text += "  This repository is not one that was here before. Backups will go to it too.\n";
+        text += "  This is a different repository from the one that was here before. Backups will be written to it too.\n";
     }
     if let (Some(first), Some(last)) = (snapshots.first(), snapshots.last()) {
         text += &format!(
-            "  Backups to adopt: {}, from {} to {}\n  Backups that `keep` deletes after the next one: at least {outdated_count}\n",
+            "  Backups to adopt: {}, from {} to {}\n  Backups that will expire after the next backup: at least {outdated_count}\n",
             snapshots.len(),
             time::format_utc(first.time),
             time::format_utc(last.time)

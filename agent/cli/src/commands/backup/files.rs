@@ -40,7 +40,7 @@ pub(crate) struct Options {
 fn parse_absolute_path(path: &str) -> Result<String, String> {
     if !path.starts_with('/') || path.split('/').any(|component| component == "..") {
         return Err(
-            "write an absolute path without `..`, such as /etc/fstab, or /Users for C:\\Users".to_owned()
+            "use an absolute path without `..`, such as /etc/fstab, or /Users for C:\\Users".to_owned()
         );
     }
     Ok(PathBuf::from(path).components().collect::<PathBuf>().display().to_string())
@@ -49,7 +49,7 @@ fn parse_absolute_path(path: &str) -> Result<String, String> {
 pub(crate) fn run(options: &Options) -> CommandResult {
     let backup = BackupContext::load()?.find_stored(&options.name)?;
     let Some(job) = JobRun::begin(RESTORE_JOB)? else {
-        return Err(CommandError::failed("another restore is under way on this host"));
+        return Err(CommandError::failed("another restore is in progress on this host"));
     };
     for warning in job.clean_up_interrupted()? {
         eprintln!("warning: {warning}");
@@ -82,7 +82,7 @@ fn list_or_fetch(options: &Options, backup: &LocalBackup, job: &JobRun<'_>) -> R
     let fetched_path = files
         .fetch(path, &folder)
         .map_err(|error| CommandError::failed(format!("nothing was restored: {error}")))?;
-    print(&format!("the copy of {path} is {}\n", fetched_path.display()));
+    print(&format!("{path} was restored to {}\n", fetched_path.display()));
 
     let audit_record = format!(
         "{} was fetched from the backup {name} of {time}, {}",

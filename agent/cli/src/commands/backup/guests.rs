@@ -50,9 +50,9 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     let has_password =
         password_file.try_exists().map_err(|error| io_error(password_file.display(), &error))?;
     print(&format!(
-        "cluster.toml changes on every host:\n{diff}{}\nThe password is {} {}, which is copied to every host.\n",
+        "cluster.toml changes on every host:\n{diff}{}\n{} {}, and will be copied to every host.\n",
         describe_covered_guests(new_config.cluster()).join("\n"),
-        if has_password { "the one in" } else { "a new one in" },
+        if has_password { "The password is read from" } else { "A new password is written to" },
         password_file.display()
     ));
     require_confirmation(options.yes)?;
@@ -69,7 +69,9 @@ pub(crate) fn run(options: &Options) -> CommandResult {
             .map_err(|error| error.with_hint_if(true, "cluster.toml was not changed"))?;
     }
     push_without_asking(&hosts, &new_config, "palisade backup guests")?;
-    print("Each host now saves its running guests in turn. To follow that, run `palisade backup list`\n");
+    print(
+        "Each host is now backing up its running VMs, one at a time. To see the progress, run `palisade backup list`\n",
+    );
     Ok(ExitCode::SUCCESS)
 }
 
@@ -80,7 +82,7 @@ fn add_backup_table(
 ) -> Result<(ConfigWithText, String), CommandError> {
     if let Some(existing) = &config.cluster().guest_backup {
         return Err(CommandError::failed(format!(
-            "backup `{}` already saves all guests. To change it, edit its [[backup]] in {CONFIG_PATH}, and run `palisade push`",
+            "backup `{}` already covers all VMs. To change it, edit its [[backup]] in {CONFIG_PATH}, and run `palisade push`",
             existing.settings.name
         )));
     }

@@ -73,7 +73,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     print(&running_restores::describe_all(&restores));
     if !context.cluster.backups.is_empty() && !has_scheduler() {
         eprintln!(
-            "warning: no backups are made on this host, because palisade-jobs is not running. Run `systemctl start palisade-jobs`"
+            "warning: backups do not run on this host, because palisade-jobs is not running. Run `systemctl start palisade-jobs`"
         );
     }
     Ok(ExitCode::SUCCESS)
@@ -96,7 +96,7 @@ fn list_snapshots(backup: &LocalBackup, options: &Options) -> Result<String, Com
             hidden.iter().filter_map(|snapshot| Some(snapshot.origin.as_ref()?.cluster.as_str())).collect();
         for cluster in other_clusters {
             eprintln!(
-                "note: cluster {cluster} also has backups of this name there. To list them, add --cluster {cluster}"
+                "note: cluster {cluster} also has backups with this name in the repository. To list them, add --cluster {cluster}"
             );
         }
     }
@@ -111,7 +111,7 @@ fn list_snapshots(backup: &LocalBackup, options: &Options) -> Result<String, Com
     text += &format_passed_restore_tests(name);
     if snapshots.iter().any(|snapshot| snapshot.owner == SnapshotOwner::Unclaimed) {
         text += &format!(
-            "An unclaimed backup does not name this cluster, so it is never deleted. If it is yours, run `palisade backup adopt {name}`\n"
+            "Unclaimed backups are not tagged with this cluster, so they are never deleted. If they are yours, run `palisade backup adopt {name}`\n"
         );
     }
     if let Some(command) = backup.server_prune_command() {
@@ -159,8 +159,7 @@ fn format_passed_restore_tests(backup_name: &str) -> String {
     if tests.is_empty() {
         return String::new();
     }
-    let mut table =
-        vec![["RESTORE TEST", "SNAPSHOT", "RESTORED IN", "AGE OF THE DATA"].map(str::to_owned).to_vec()];
+    let mut table = vec![["RESTORE TEST", "SNAPSHOT", "RESTORED IN", "DATA AGE"].map(str::to_owned).to_vec()];
     for test in tests {
         table.push(vec![
             time::format_utc(from_unix_ms(test.started_unix_ms)),
@@ -175,7 +174,7 @@ fn format_passed_restore_tests(backup_name: &str) -> String {
 fn format_snapshot_labels(snapshot: &BackupSnapshot) -> String {
     let mut labels = Vec::new();
     if snapshot.restore_tested {
-        labels.push("proven");
+        labels.push("tested");
     }
     if !snapshot.complete {
         labels.push("incomplete");
@@ -187,7 +186,7 @@ fn format_snapshot_labels(snapshot: &BackupSnapshot) -> String {
         SnapshotOwner::Own => {}
         SnapshotOwner::Unclaimed => labels.push("unclaimed"),
         SnapshotOwner::Manual => labels.push("made without Palisade"),
-        SnapshotOwner::OtherCluster => labels.push("of another cluster"),
+        SnapshotOwner::OtherCluster => labels.push("from another cluster"),
     }
     let retention_label = match snapshot.pin_note.as_deref() {
         Some("") => Some("pinned".to_owned()),
@@ -257,7 +256,7 @@ fn read_backup_row(
 }
 
 fn format_backups(rows: &[BackupRow]) -> String {
-    let header = ["BACKUP", "SAVES", "EVERY", "LAST BACKUP", "LAST RESTORE TEST", "STATE"];
+    let header = ["BACKUP", "SOURCE", "EVERY", "LAST BACKUP", "LAST RESTORE TEST", "STATE"];
     let mut table = vec![header.map(str::to_owned).to_vec()];
     for BackupRow { workload, save, jobs, queued, .. } in rows {
         let subject =
@@ -309,7 +308,7 @@ fn describe_job_state(job: &JobStatus, is_queued: bool) -> String {
     } else if let Some(error) = &job.failure {
         format!("FAILED: {error}")
     } else if is_queued {
-        "waits for its turn".to_owned()
+        "queued".to_owned()
     } else if let Some(message) = job.warning.as_ref().or(job.result.as_ref()) {
         message.clone()
     } else {

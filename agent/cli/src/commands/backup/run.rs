@@ -79,10 +79,7 @@ fn save_all_guests(context: &BackupContext, options: &Options) -> CommandResult 
         }
     }
     if !failed_guests.is_empty() {
-        return Err(CommandError::failed(format!(
-            "the backup of {} has failed",
-            join_with_and(&failed_guests)
-        )));
+        return Err(CommandError::failed(format!("the backup of {} failed", join_with_and(&failed_guests))));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -94,9 +91,9 @@ fn save_guest_if_local(context: &BackupContext, settings: &Backup, options: &Opt
         create_repositories(&backup, true)?;
     }
     if let Err(reason) = context.check_runs_locally(&backup.job(BackupTask::Save)) {
-        print(&format!("{name} is left out: {}\n", reason.message));
+        print(&format!("{name} was skipped: {}\n", reason.message));
         return Ok(ExitCode::SUCCESS);
     }
-    print(&format!("saving {name}\n"));
+    print(&format!("backing up {name}\n"));
     save_and_pin(context, &backup, options)
 }

@@ -41,7 +41,7 @@ fn check_fence_devices(config: &Path) -> CommandResult {
             ));
         }
         print(
-            "no fence device is configured. The cluster relies on its watchdogs, and `palisade status` shows whether they cover each loss\n",
+            "no fence device is configured. The cluster relies on its watchdogs. To see whether they cover every host, run `palisade status`\n",
         );
         return Ok(ExitCode::SUCCESS);
     }
@@ -59,12 +59,12 @@ fn check_fence_devices(config: &Path) -> CommandResult {
              repaired the device, run `palisade reload`, which makes the agent test it again\n",
         );
     } else if agent_results.is_some() && results.iter().all(Result::is_ok) {
-        print("the agent on this host reports no failure of its own connections\n");
+        print("the agent on this host reports no problems with its own connections\n");
     }
     let has_checked_all = devices.len() == cluster.devices.len();
     if !has_checked_all {
         print(
-            "note: because of `power_from = \"site\"`, the power devices of the other site were not checked. Run this command there too\n",
+            "note: the power devices of the other site were not checked, because they can only be reached from that site. Run this command there too\n",
         );
     }
 

@@ -59,7 +59,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         }
     }
     if report_rows.is_empty() && failed_count == 0 {
-        print("no fence device is configured. Run `palisade init` first, which starts nothing\n");
+        print("no fence device is configured. Run `palisade init` first. It does not start anything\n");
     }
     report_rows.extend(check_watchdogs(cluster.as_ref()));
 
@@ -69,14 +69,14 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     );
     let report = header + &report_rows.concat();
     print(&format!(
-        "\nNothing was switched. The following report has no addresses and no serial numbers.\n\n{report}"
+        "\nNothing was powered on or off. The following report contains no addresses or serial numbers.\n\n{report}"
     ));
     if let Some(report_file) = &options.out {
         write_new_file(report_file, report.as_bytes())?;
     }
     if failed_count > 0 {
         return Err(CommandError::failed(format!(
-            "{failed_count} of the fence devices do not work. The first lines show why"
+            "{failed_count} of the fence devices do not work. See the errors above"
         )));
     }
     Ok(ExitCode::SUCCESS)
@@ -114,14 +114,14 @@ fn print_survey(device: &Device, host: &str, survey: DeviceSurvey) -> Result<(),
         Some(bmc) => vendors::describe_model(bmc),
         None => format!("a device of kind `{}`", device.kind.name()),
     };
-    print(&format!("{}: OK, reads `{}` ({model})\n", device.name, power_state_name(verified.reading)));
+    print(&format!("{}: OK, reports `{}` ({model})\n", device.name, power_state_name(verified.reading)));
 
     let mut notes = Vec::new();
     // A survey takes up to six round trips. A real fence that has to log in first must complete three round
     // trips within the device's timeout. If the survey exceeded that timeout, a fence might exceed it too.
     if survey.duration > Duration::from_millis(device.answer_timeout.0) {
         notes.push(format!(
-            "it took {} ms with the login, which is more than its `deadline`. A fence may need a second try, unless you raise that setting",
+            "the login and query took {} ms, which exceeds the device's `deadline`. A fence may need a second attempt unless you raise that setting",
             survey.duration.as_millis()
         ));
     }
@@ -142,30 +142,32 @@ fn device_report_row(device: &Device, survey: &DeviceSurvey) -> String {
     let result = match answer {
         Ok(DeviceResponse::PathVerified(verified)) if verified.may_fence => {
             format!(
-                "login, identity and the reading `{}` in {} ms",
+                "login, identity and power state `{}` in {} ms",
                 power_state_name(verified.reading),
                 duration.as_millis()
             )
         }
-        Ok(_) | Err(DeviceError::PrivilegeTooLow { .. }) => "FAILED: the account may not switch".to_owned(),
+        Ok(_) | Err(DeviceError::PrivilegeTooLow { .. }) => {
+            "FAILED: the account lacks permission to control power".to_owned()
+        }
         Err(DeviceError::NoAnswer { .. } | DeviceError::Unreachable { .. }) => "FAILED: no answer".to_owned(),
         Err(DeviceError::LoginRefused { .. } | DeviceError::NoCommonCipher { .. }) => {
             "FAILED: the login was rejected".to_owned()
         }
-        Err(DeviceError::WrongIdentity { .. }) => "FAILED: it has another identity".to_owned(),
+        Err(DeviceError::WrongIdentity { .. }) => "FAILED: unexpected identity".to_owned(),
         Err(
             DeviceError::Refused { .. }
             | DeviceError::MalformedResponse { .. }
             | DeviceError::Cancelled
             | DeviceError::NotSent { .. }
             | DeviceError::NotReserved { .. },
-        ) => "FAILED: an unexpected answer".to_owned(),
+        ) => "FAILED: unexpected response".to_owned(),
     };
     let model = transcript
         .as_ref()
         .map(|transcript| format!("{}: ", vendors::describe_model(&transcript.description)))
         .unwrap_or_default();
-    format!("| `{}` | {}{result} | switching |\n", device.kind.name(), model.replace('|', " "))
+    format!("| `{}` | {}{result} | power control |\n", device.kind.name(), model.replace('|', " "))
 }
 
 /// Prints the state of each watchdog for the administrator, and returns their rows in the shareable report.
@@ -174,7 +176,7 @@ fn check_watchdogs(cluster: Option<&Cluster>) -> Vec<String> {
     let watchdogs = watchdog::list_watchdogs(settings.is_some_and(|settings| settings.hosts_never_paused));
     if watchdogs.is_empty() {
         print(
-            "this host has no watchdog, or its driver is not loaded. /usr/share/doc/palisade/manual/reference/watchdogs.md#drivers lists the drivers\n",
+            "this host has no watchdog, or its driver is not loaded. For the drivers, see /usr/share/doc/palisade/manual/reference/watchdogs.md#drivers\n",
         );
     }
     let has_failed_reset_test = |device: &Path| {
@@ -189,7 +191,7 @@ fn check_watchdogs(cluster: Option<&Cluster>) -> Vec<String> {
         let table_cell = identity.replace('|', " ");
         if has_failed_reset_test(&device) {
             print(&format!(
-                "watchdog \"{identity}\": {} has FAILED its last test. See `palisade check watchdog`\n",
+                "watchdog \"{identity}\": {} FAILED its last test. See `palisade check watchdog`\n",
                 device.display()
             ));
             rows.push(format!("| watchdog | {}: FAILED to reset its host in time | |\n", table_cell));
@@ -197,7 +199,7 @@ fn check_watchdogs(cluster: Option<&Cluster>) -> Vec<String> {
         }
         let description = match &unusable_reason {
             None => format!(
-                "{}: it could prove that this host is off. `palisade check watchdog` tests that by a reset",
+                "{} can be used for fencing. To test it by resetting this host, run `palisade check watchdog`",
                 device.display()
             ),
             Some(reason) => reason.to_string(),

@@ -58,14 +58,13 @@ fn describe_test_result(test: &WatchdogTrial) -> Result<String, CommandError> {
     let timeout = seconds_with_tenths(test.timeout_ms);
     match test.reset_timing(test.margin_ms) {
         ResetTiming::InTime => Ok(format!(
-            "{device} works: it reset this host {elapsed} after its last feed, with a time-out of {timeout}"
+            "{device} works: it reset this host {elapsed} after it was last fed, with a timeout of {timeout}"
         )),
         ResetTiming::Early => Err(CommandError::failed(format!(
-            "the test of {device} ended after {elapsed}, before the time-out of {timeout}, and proves nothing. Run the same command again"
+            "the test of {device} ended after {elapsed}, before the timeout of {timeout}, so it is inconclusive. Run the same command again"
         ))),
         ResetTiming::NeedsMarginSecs(margin) => Err(CommandError::failed(format!(
-            "{device} reset this host {elapsed} after its last feed. That is later than its time-out of {timeout} and the `margin` allow. \
-             Write `margin = \"{margin}s\"` under [watchdog], and run `palisade push`. Until then, the agent does not arm this watchdog"
+            "{device} reset this host {elapsed} after it was last fed, which exceeds its timeout of {timeout} plus the margin. The agent will not enable this watchdog until you set `margin = \"{margin}s\"` under [watchdog] and run `palisade push`"
         ))),
     }
 }
@@ -92,7 +91,10 @@ mod tests {
         let late = describe_test_result(&test_with_reset_after(14_300)).unwrap_err();
         assert!(late.exit_status == 1 && late.message.contains("`margin = \"14s\"`"), "{late:?}");
         assert!(
-            describe_test_result(&test_with_reset_after(400)).unwrap_err().message.contains("proves nothing")
+            describe_test_result(&test_with_reset_after(400))
+                .unwrap_err()
+                .message
+                .contains("is inconclusive")
         );
     }
 }

@@ -50,7 +50,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         });
         serde_json::to_string(&entries.collect::<Vec<_>>()).map_err(CommandError::invalid_response)?
     } else if status.workloads.is_empty() {
-        "no workload's data is replicated. `palisade replica setup` gives a PostgreSQL database a replica"
+        "no workload has replicated data. To replicate a PostgreSQL database, run `palisade replica setup`"
             .to_owned()
     } else {
         format_replicas(&status).trim_end().to_owned()

@@ -15,7 +15,7 @@ use palisade_client::replication::data_locator;
 use palisade_client::status::{ReplicaRole, ReplicationStatus, Status};
 use palisade_os::wait;
 
-use crate::command::{CommandError, CommandResult, print};
+use crate::command::{CommandError, CommandResult, WaitNotice, print};
 use crate::config_files::{CONFIG_PATH, load_config};
 use crate::{agent_socket, data_generation};
 
@@ -36,7 +36,9 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> CommandResult {
     let name = &options.workload;
     let read_status = || agent_socket::status(Path::new(AGENT_SOCKET));
+    let mut notice = WaitNotice::start();
     wait::until_true(KEEPER_REPORT_TIMEOUT, POLL_INTERVAL, || {
+        notice.update(&format!("not every host has reported its replica of {name}"));
         !read_status().is_ok_and(|status| has_unreported_replica(&status, name))
     });
     let status = read_status()?;
@@ -50,10 +52,10 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     let Some(local_host) =
         identity::find_local_host(&cluster).filter(|host| workload.hosts.contains(&host.id))
     else {
-        return Err(CommandError::failed(format!("this host is not in `hosts` of workload {name}")));
+        return Err(CommandError::failed(format!("this host is not one of the hosts of workload {name}")));
     };
     let Some(part) = workload.parts.iter().find(|part| part.kind.is_replicated()) else {
-        return Err(CommandError::failed(format!("the hosts do not replicate the data of workload {name}")));
+        return Err(CommandError::failed(format!("workload {name} has no replicated data")));
     };
     let workload_status = status.workloads.iter().find(|workload| workload.name == *name);
     let Some(replication) = workload_status.and_then(|workload| workload.replication.as_ref()) else {
@@ -66,7 +68,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     palisade_replication::declare_origin(part.kind.name(), &data_locator(&part.kind), local_host.id)?;
     data_generation::await_origin_generation(name, &local_host.name, replication.data_generation)?;
     print(&format!(
-        "{} has the first copy of the data of {name}. The other hosts replicate it when the workload runs\n",
+        "{} has the first copy of the data of {name}. The other hosts will replicate it once the workload is running\n",
         local_host.name
     ));
     Ok(ExitCode::SUCCESS)
@@ -80,7 +82,7 @@ fn check_no_usable_replica(replication: &ReplicationStatus, workload: &str) -> R
                 format!("{} already has a replica: see `palisade replica list {workload}`", replica.host)
             }
             ReplicaRole::Unknown | ReplicaRole::Other(_) => format!(
-                "{} does not tell whether it already has a replica. Start its agent first",
+                "{} has not reported whether it already has a replica. Start its agent first",
                 replica.host
             ),
             ReplicaRole::Partial | ReplicaRole::Absent => continue,

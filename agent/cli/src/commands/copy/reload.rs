@@ -32,7 +32,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         let host = &replica.host;
         let errors = reload_replica(&servers, replica);
         if errors.is_empty() {
-            print(&format!("PostgreSQL on {host} has read its configuration files\n"));
+            print(&format!("PostgreSQL on {host} has reloaded its configuration\n"));
         }
         error_lines.extend(errors.iter().map(|error| format!("\n  {host}: {error}")));
     }
@@ -49,7 +49,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
 
     if !error_lines.is_empty() {
         return Err(CommandError::failed(format!(
-            "the reload of {name} is not complete. Repair these causes, and repeat the command:{}",
+            "the reload of {name} is incomplete. Fix these errors, then run the command again:{}",
             error_lines.concat()
         )));
     }

@@ -59,8 +59,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     // Only the primary of a running workload is known to have every write.
     let primary = find_primary_host(&replica_hosts, name, PrimaryRequirement::Running)?;
     print(&format!(
-        "PostgreSQL {database} restarts on {0}, and Debian runs it there from then on. It has no standby and no failover, and clients have to \
-         use an address of {0}.\ncluster.toml changes on every host:\n{diff}",
+        "PostgreSQL {database} will restart on {0}, and run there outside the cluster. It will have no standby and no failover, and clients must connect to {0} directly.\ncluster.toml changes on every host:\n{diff}",
         primary.name
     ));
     require_confirmation(options.yes)?;
@@ -73,7 +72,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         .and_then(|primary| push_without_asking(&hosts, &new_config, AUDIT_REASON).map(|()| primary));
     let primary = pushed.map_err(|error| {
         CommandError::failed(format!(
-            "{}\npalisade: {name} is stopped. To go on as before, run `palisade workload start {name}`",
+            "{}\npalisade: {name} is stopped. To resume it, run `palisade workload start {name}`",
             error.message
         ))
     })?;
@@ -86,7 +85,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         ))
     })?;
     print(&format!(
-        "PostgreSQL {database} accepts writes on {}, and belongs to Debian there\n",
+        "PostgreSQL {database} accepts writes on {}, and is no longer managed by Palisade\n",
         primary.name
     ));
 
@@ -94,7 +93,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         hosts.ask(host, &remote_tasks::remove_database_settings(&database, &false))?;
         let Database { version, name } = &database;
         print(&format!(
-            "{} keeps its data, stopped. To delete it, run `pg_dropcluster {version} {name}` there\n",
+            "{} still has its data, but PostgreSQL is stopped. To delete the data, run `pg_dropcluster {version} {name}` there\n",
             host.name
         ));
     }
@@ -116,7 +115,7 @@ fn removable_database<'a>(
     });
     let database_part = database_part.ok_or_else(|| {
         CommandError::failed(format!(
-            "workload {name} has no part `postgres`. For a VM, run `palisade guest remove`"
+            "workload {name} has no `postgres` part. For a VM, run `palisade guest remove`"
         ))
     })?;
     if !kinds().all(|kind| matches!(kind, PartKind::Postgres(_) | PartKind::Address(_))) {
@@ -126,7 +125,7 @@ fn removable_database<'a>(
     }
     if let Some(backup) = cluster.backup_tables().find(|backup| backup.workload == Some(workload.id)) {
         return Err(CommandError::failed(format!(
-            "backup {} saves {name}. Remove that [[backup]] from cluster.toml first. Its repository stays",
+            "backup {} covers {name}. Remove that [[backup]] from cluster.toml first. Its repository will be kept",
             backup.name
         )));
     }

@@ -93,10 +93,10 @@ fn add_current_primary(servers: &DatabaseServers<'_>, error: &CommandError) -> C
     let primary_host = servers.read().ok().and_then(|database| Some(database.primary()?.host.clone()));
     let location = match primary_host {
         Some(host) => format!("{name} runs on {host}"),
-        None => format!("`palisade status` shows whether {name} runs"),
+        None => format!("{name} may be down: run `palisade status` to check"),
     };
     CommandError::failed(format!(
-        "{}. The restart ends here, and {location}. Repair the cause, and repeat the command",
+        "{}. The restart was aborted, and {location}. Fix the cause, then run the command again",
         error.message
     ))
 }
@@ -144,7 +144,7 @@ fn restart_obstacle(replica: &ReplicaStatus) -> Option<String> {
     let Some(server) = &replica.server else { return DatabaseServers::unreachable_reason(replica) };
     if !replica.is_primary() && replica.state != ReplicaRole::Standby {
         return Some(format!(
-            "the replica on {host} is not usable yet. `palisade replica list` shows what it does"
+            "the replica on {host} is not usable yet. To see its progress, run `palisade replica list`"
         ));
     }
     if !server.config_file_errors.is_empty() {
@@ -185,7 +185,7 @@ impl RestartPlan {
             vec![format!("the clients of {name} lose their connections and their open transactions once")];
         if self.standbys.len() == 1 {
             let warning = if database.is_synchronous_strict() {
-                "while a standby restarts, writes wait, because of `synchronous_strict`"
+                "while a standby restarts, writes are blocked, because replication is strictly synchronous"
             } else {
                 "while a standby restarts, no other host can take over"
             };
@@ -205,7 +205,7 @@ impl InPlaceReason {
     /// Returns the text that follows "because" in the description of the plan.
     fn describe(&self) -> String {
         match self {
-            Self::Requested => "of --in-place".to_owned(),
+            Self::Requested => "--in-place was given".to_owned(),
             Self::LowersSettings(settings) => {
                 format!("a switchover cannot lower {}", join_with_and(settings))
             }

@@ -18,7 +18,7 @@ use palisade_client::{AGENT_SOCKET, join_with_and};
 use palisade_os::wait;
 
 use crate::agent_socket;
-use crate::command::{CommandError, CommandResult, print};
+use crate::command::{CommandError, CommandResult, WaitNotice, print};
 
 /// How long to wait for all keepers to be replaced. An agent that has just restarted needs a few seconds to
 /// regain its quorum, and a keeper needs about one second to restart.
@@ -35,6 +35,7 @@ pub(crate) struct Options {}
 
 pub(crate) fn run(_: &Options) -> CommandResult {
     let deadline = Instant::now() + TIMEOUT;
+    let mut notice = WaitNotice::start();
     let mut killed_pids = Vec::new();
     let mut restarted_workloads: Vec<String> = Vec::new();
     loop {
@@ -63,16 +64,17 @@ pub(crate) fn run(_: &Options) -> CommandResult {
 
         if pending.is_empty() {
             for name in &restarted_workloads {
-                print(&format!("The keeper of {name} runs version {VERSION} now\n"));
+                print(&format!("The keeper of {name} now runs version {VERSION}\n"));
             }
             return Ok(ExitCode::SUCCESS);
         }
+        let pending = pending.join(". ");
         if Instant::now() > deadline {
-            let pending = pending.join(". ");
             return Err(CommandError::failed(format!(
                 "{pending}. Run `palisade replica restart-keepers` later"
             )));
         }
+        notice.update(&pending);
         wait::pause(POLL_INTERVAL);
     }
 }
@@ -93,7 +95,7 @@ fn kill_keeper(pid: i32) -> Result<(), CommandError> {
     let send_signal = |signal| {
         kill(Pid::from_raw(pid), signal).map_err(|error| {
             CommandError::failed(format!(
-                "cannot end the keeper with the process id {pid}: {error}. Run this command as root"
+                "cannot kill the keeper with PID {pid}: {error}. Run this command as root"
             ))
         })
     };
@@ -109,7 +111,7 @@ fn kill_keeper(pid: i32) -> Result<(), CommandError> {
             let children = std::fs::read_to_string(&children_path).or_else(|error| {
                 send_signal(Signal::SIGCONT)?;
                 Err(CommandError::failed(format!(
-                    "cannot read {children_path}: {error}. A program of this keeper could outlive it, so the keeper goes on until this host reboots"
+                    "cannot read {children_path}: {error}. Its child processes could outlive it, so the keeper will keep running until this host reboots"
                 )))
             })?;
             for child in children.split_whitespace().filter_map(|child| child.parse().ok()) {

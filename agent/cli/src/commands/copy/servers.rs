@@ -6,14 +6,14 @@
 //! The commands send their orders to the agents, and watch the readings for the result.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use palisade_client::status::{DatabaseServerStatus, ReplicaRole, ReplicaStatus, WorkloadStatus};
 use palisade_client::{AGENT_SOCKET, OrderBody};
 use palisade_config::{OrderKind, Part, PartKind};
 use palisade_os::wait::{self, PollResult, WaitError};
 
-use crate::command::CommandError;
+use crate::command::{CommandError, WaitNotice};
 use crate::config_files::{CONFIG_PATH, load_config};
 use crate::order_effect::OrderEffect;
 use crate::status_report::replicas::merge_peer_status;
@@ -24,8 +24,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// ends.
 const SWITCHOVER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long to wait before printing what the command is waiting for, so that it does not seem to hang.
-const PROGRESS_MESSAGE_DELAY: Duration = Duration::from_secs(10);
 /// A step fails if its server makes no progress for this long. This is ample time to stop or start a server
 /// that has just written a checkpoint.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -98,7 +96,7 @@ impl DatabaseServers<'_> {
         let is_postgres = |part: &Part| matches!(part.kind, PartKind::Postgres(_));
         let lacks_postgres_part = configured.is_some_and(|workload| !workload.parts.iter().any(is_postgres));
         if initial.workload.replication.is_none() || lacks_postgres_part {
-            return Err(CommandError::failed(format!("workload {} has no part `postgres`", self.workload)));
+            return Err(CommandError::failed(format!("workload {} has no `postgres` part", self.workload)));
         }
 
         let has_stale_reading = |replica: &ReplicaStatus| {
@@ -111,9 +109,10 @@ impl DatabaseServers<'_> {
         };
         self.poll_until(READING_TIMEOUT, |database| {
             match database.replicas().into_iter().find(|replica| has_stale_reading(replica)) {
-                Some(replica) => {
-                    PollResult::Pending(format!("{} has no new reading of PostgreSQL", replica.host))
-                }
+                Some(replica) => PollResult::Pending(format!(
+                    "{} has not reported the current state of PostgreSQL",
+                    replica.host
+                )),
                 None => PollResult::Done(()),
             }
         })?;
@@ -125,10 +124,10 @@ impl DatabaseServers<'_> {
         let host = &replica.host;
         match (replica.has_host_answered, &replica.server) {
             (false, _) => {
-                Some(format!("{host} does not report its replica. See `palisade status` on {host}"))
+                Some(format!("{host} is not reporting its replica. Run `palisade status` on {host}"))
             }
             (true, None) => Some(format!(
-                "the replica on {host} is kept by an earlier release of Palisade. Upgrade Palisade there. If that is done, run `palisade replica restart-keepers` on {host}"
+                "the replica on {host} is managed by an older release of Palisade. Upgrade Palisade there. If you already have, run `palisade replica restart-keepers` on {host}"
             )),
             (true, Some(_)) => None,
         }
@@ -163,7 +162,7 @@ impl DatabaseServers<'_> {
         let server =
             self.run_task(OrderKind::CheckpointReplica, host, "its checkpoint", CHECKPOINT_TIMEOUT)?;
         match server.task_error {
-            Some(error) => Err(CommandError::failed(format!("the checkpoint on {host} has failed: {error}"))),
+            Some(error) => Err(CommandError::failed(format!("the checkpoint on {host} failed: {error}"))),
             None => Ok(()),
         }
     }
@@ -178,19 +177,21 @@ impl DatabaseServers<'_> {
     ) -> Result<DatabaseServerStatus, CommandError> {
         let before = self.read()?.server(host).cloned();
         let before = before
-            .ok_or_else(|| CommandError::failed(format!("{host} does not report its replica any more")))?;
+            .ok_or_else(|| CommandError::failed(format!("{host} is no longer reporting its replica")))?;
         self.send_order(kind, host)?;
         self.poll_until(timeout, |database| match database.server(host) {
             Some(server) if server.reading_number < before.reading_number => PollResult::Failed(format!(
-                "the program that keeps the replica on {host} has started again during {task_name}"
+                "the keeper of the replica on {host} restarted during {task_name}"
             )),
             Some(server) if server.finished_task_count > before.finished_task_count => {
                 PollResult::Done(server.clone())
             }
             None if database.replica(host).is_none_or(|replica| replica.state == ReplicaRole::Unknown) => {
-                PollResult::Failed(format!("{host} was lost during {task_name}"))
+                PollResult::Failed(format!("{host} became unreachable during {task_name}"))
             }
-            Some(_) | None => PollResult::Pending(format!("PostgreSQL on {host} has not ended {task_name}")),
+            Some(_) | None => {
+                PollResult::Pending(format!("PostgreSQL on {host} has not finished {task_name}"))
+            }
         })
     }
 
@@ -201,20 +202,15 @@ impl DatabaseServers<'_> {
         timeout: Duration,
         mut check: impl FnMut(&DatabaseWorkloadStatus) -> PollResult<T>,
     ) -> Result<T, CommandError> {
-        let started_at = Instant::now();
-        let mut has_printed_progress = false;
+        let mut notice = WaitNotice::start();
         let poll = || {
             let result = match self.read() {
                 Ok(database) => check(&database),
                 // The local agent may be restarting, so keep trying.
                 Err(error) => PollResult::Pending(error.message),
             };
-            if let PollResult::Pending(state) | PollResult::PendingBytes(state, _) = &result
-                && started_at.elapsed() > PROGRESS_MESSAGE_DELAY
-                && !has_printed_progress
-            {
-                has_printed_progress = true;
-                eprintln!("{state}. The command waits. It is safe to end it with Ctrl-C");
+            if let PollResult::Pending(state) | PollResult::PendingBytes(state, _) = &result {
+                notice.update(&format!("{state}. It is safe to press Ctrl-C"));
             }
             result
         };

@@ -120,7 +120,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     print(&describe_setup(&plan, &hosts, &origin, bytes_per_second));
     for host in databases.earlier_replicas() {
         print(&format!(
-            "warning: the earlier replica on {} is stopped, and set aside beside its data directory. Writes that only it has are given up\n",
+            "warning: the earlier replica on {} will be stopped, and its data directory moved aside. Any writes that only it has will be discarded\n",
             host.name
         ));
     }
@@ -131,7 +131,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     handover::hand_over_to_agents(&hosts, &plan, &databases, &origin.peer_requirements)?;
     if plan.agents_running {
         print(&format!(
-            "The other replicas are being built. `palisade replica list {}` shows when they are in sync\n",
+            "The other replicas are being built. To see when they are in sync, run `palisade replica list {}`\n",
             plan.workload
         ));
     } else {
@@ -175,18 +175,20 @@ fn describe_setup(
     let other_hosts = hosts.others.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(" and ");
     let bytes = origin.local_requirements.total_bytes();
     let downtime = if plan.agents_running {
-        format!("PostgreSQL is stopped on {local_host} for some seconds. Then it runs as workload {workload}")
+        format!(
+            "PostgreSQL is stopped on {local_host} for a few seconds. Then it runs as workload {workload}"
+        )
     } else {
         format!("PostgreSQL runs as before until `palisade start`. Then it runs as workload {workload}")
     };
 
     let mut text = format!(
         "PostgreSQL {database} on {local_host} gets a replica on {other_hosts}:\n\
-         - The configuration of PostgreSQL on {other_hosts} is replaced by the one of {local_host}.\n\
+         - The PostgreSQL configuration on {other_hosts} is replaced with the one from {local_host}.\n\
          - {downtime}.\n\
-         - {} of data is copied to {other_hosts} while PostgreSQL runs. At {} a second, as measured now, this takes {}.\n\
+         - {} of data is copied to {other_hosts} while PostgreSQL runs. At the measured {} per second, this takes {}.\n\
          - When the replica is in sync, each commit waits until {other_hosts} has it too.\n\
-         - From now on, only Palisade starts PostgreSQL {database}, also after a reboot.\n",
+         - From now on, only Palisade starts PostgreSQL {database}, even after a reboot.\n",
         format_size(bytes),
         format_size(bytes_per_second),
         format_duration(bytes.saturating_mul(1000) / bytes_per_second)

@@ -48,7 +48,7 @@ impl WitnessHost {
     ) -> Result<Option<Self>, CommandError> {
         let Some(witness) = &cluster.witness else {
             return match machine {
-                Some(_) => Err(CommandError::usage("the cluster has no witness. Leave --witness out")),
+                Some(_) => Err(CommandError::usage("the cluster has no witness. Omit --witness")),
                 None => Ok(None),
             };
         };
@@ -62,7 +62,7 @@ impl WitnessHost {
                 return Err(CommandError::failed(format!("witness {destination}: {error}")));
             }
             print(&format!(
-                "warning: witness {destination}: {error}\nName its machine with --witness, or delete {cluster_file} there and restart palisade-witness\n"
+                "warning: witness {destination}: {error}\nSpecify its machine with --witness, or delete {cluster_file} there and restart palisade-witness\n"
             ));
             return Ok(None);
         }
@@ -88,7 +88,7 @@ impl WitnessHost {
             output.map_err(|error| CommandError::failed(format!("witness {}: {error}", host.name)))?;
         if !output.is_empty() {
             print(&format!(
-                "warning: {cluster_file} stays on {}, because it is not known to have the key of this cluster\n",
+                "warning: {cluster_file} was not removed from {}, because it is not known to contain this cluster's key\n",
                 host.name
             ));
         }

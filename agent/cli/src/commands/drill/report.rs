@@ -48,7 +48,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         && drills.is_empty()
     {
         return Err(CommandError::usage(format!(
-            "there is no drill {number}. `palisade drill report` lists the drills"
+            "there is no drill {number}. To list the drills, run `palisade drill report`"
         )));
     }
 
@@ -111,7 +111,7 @@ fn write_html_report(path: &Path, cluster_name: &str, drills: &[Drill]) -> Resul
 
 fn format_drill_list(drills: &[Drill]) -> String {
     if drills.is_empty() {
-        return "there was no drill. `palisade drill host HOST --dry-run` shows what one would do\n"
+        return "No drills have run yet. To preview one, run `palisade drill host HOST --dry-run`\n"
             .to_owned();
     }
     let row = |drill: &Drill| {
@@ -123,6 +123,6 @@ fn format_drill_list(drills: &[Drill]) -> String {
             drill.describe_result(),
         ]
     };
-    let header = ["DRILL", "BEGAN", "VERDICT", "FAULT", "RESULT"].map(str::to_owned).to_vec();
+    let header = ["DRILL", "STARTED", "VERDICT", "FAULT", "RESULT"].map(str::to_owned).to_vec();
     format_table(&[header].into_iter().chain(drills.iter().map(row)).collect::<Vec<_>>())
 }

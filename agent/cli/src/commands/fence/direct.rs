@@ -87,13 +87,13 @@ pub(super) fn run(socket: &Path, options: &Options) -> CommandResult {
     let quorum_state = match agent {
         LocalAgent::WithoutQuorum => "this host's agent has no quorum",
         LocalAgent::NotRunning => {
-            "no agent is running on this host, so it is unknown whether the other hosts have a quorum"
+            "no agent is running on this host, so it is unknown whether the other hosts have quorum"
         }
     };
     print(&describe_risk(&cluster, target, &chains, &skipped_levels, quorum_state));
     if !without_quorum {
         return Err(CommandError::usage(format!(
-            "nothing was done: {quorum_state}. To fence the host without a quorum, add --without-quorum"
+            "nothing was done: {quorum_state}. To fence the host without quorum, add --without-quorum"
         )));
     }
     if !yes {
@@ -129,7 +129,7 @@ fn check_agent_has_no_quorum(socket: &Path) -> Result<LocalAgent, CommandError> 
     }
     if has_quorum(socket)? {
         return Err(CommandError::failed(format!(
-            "this host's agent ({}) runs and has a quorum. Run the command without --direct",
+            "this host's agent ({}) is running and has quorum. Run the command without --direct",
             socket.display()
         )));
     }
@@ -139,7 +139,7 @@ fn check_agent_has_no_quorum(socket: &Path) -> Result<LocalAgent, CommandError> 
 fn has_quorum(socket: &Path) -> Result<bool, CommandError> {
     let status = agent_socket::status(socket).map_err(|error| CommandError {
         message: format!(
-            "an agent runs on this host, but does not report whether it has a quorum: {}. Run `systemctl stop palisade`, then try again",
+            "an agent runs on this host, but does not report whether it has quorum: {}. Run `systemctl stop palisade`, then try again",
             error.message
         ),
         ..error
@@ -257,7 +257,7 @@ mod tests {
         };
         let error = run(&spawn_fake_agent(&dir), &options).unwrap_err();
         assert!(
-            error.exit_status == 1 && error.message.contains("runs and has a quorum"),
+            error.exit_status == 1 && error.message.contains("is running and has quorum"),
             "{}",
             error.message
         );

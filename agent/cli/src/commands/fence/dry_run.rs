@@ -81,7 +81,7 @@ fn format_devices(status: &Status, host: &Host, devices: &[&Device], is_power_ou
         };
         let trigger = describe_trigger(devices, device).to_owned();
         let last_check = if is_power_out_of_reach && device.effect == FenceEffect::Power {
-            "NOT working: no other member is at its site".to_owned()
+            "NOT working: no other member at its site can reach it".to_owned()
         } else {
             describe_last_check(status, host, device)
         };
@@ -132,14 +132,14 @@ fn describe_trigger(devices: &[&Device], device: &Device) -> &'static str {
 fn format_forecast(cluster: &Cluster, forecast: Result<Forecast, String>) -> String {
     let forecast = match forecast {
         Ok(forecast) => forecast,
-        Err(reason) => return format!("Where the workloads of the host would start is unknown: {reason}\n"),
+        Err(reason) => return format!("Cannot predict where the host's workloads would start: {reason}\n"),
     };
     let findings =
         forecast.findings().into_iter().filter(|finding| !matches!(finding.topic, FindingTopic::Workload(_)));
     let rows = findings.map(|finding| {
         vec![finding.topic.to_string(), if finding.is_met { "yes" } else { "NO" }.to_owned(), finding.detail]
     });
-    let conditions = format!("If the host were lost now:\n{}", format_table(&rows.collect::<Vec<_>>()));
+    let conditions = format!("If the host failed now:\n{}", format_table(&rows.collect::<Vec<_>>()));
     if matches!(forecast.quorum.votes, VoteSufficiency::AskedHostNotQuorate(_)) {
         return conditions;
     }
@@ -150,8 +150,7 @@ fn format_workloads(cluster: &Cluster, workloads: Vec<WorkloadForecast>) -> Stri
     if workloads.is_empty() {
         return "No workload is known to be running on the host.\n".to_owned();
     }
-    let mut rows =
-        vec![["WORKLOAD", "STARTS ON", "PROOF NEEDED FOR THE START ELSEWHERE"].map(str::to_owned).to_vec()];
+    let mut rows = vec![["WORKLOAD", "STARTS ON", "PROOF REQUIRED"].map(str::to_owned).to_vec()];
     for WorkloadForecast { name, starts_on, problem, .. } in workloads {
         let mut destination = starts_on.unwrap_or_else(|| "no host".to_owned());
         if let Some(problem) = problem {

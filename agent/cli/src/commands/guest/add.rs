@@ -30,7 +30,7 @@ use palisade_guests::adoption::{AdoptionCandidate, HostFitness};
 use palisade_os::wait;
 use plan::{GuestAddPlan, Objection, SurveyedGuest};
 
-use crate::command::{CommandError, CommandResult, print};
+use crate::command::{CommandError, CommandResult, WaitNotice, print};
 use crate::config_change::{load_config_to_push, push_without_asking};
 use crate::guests::processors::ProcessorComparison;
 use crate::guests::{configured_guests, replicated};
@@ -96,9 +96,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     if let Some(folder) = &options.state
         && !folder.starts_with('/')
     {
-        return Err(CommandError::usage(format!(
-            "--state {folder}: write the whole path, which begins with a slash"
-        )));
+        return Err(CommandError::usage(format!("--state {folder}: use an absolute path")));
     }
     if let Some(name) = &options.name {
         naming::check_chosen_name(name, options.names.len())?;
@@ -178,7 +176,7 @@ fn finish_interrupted_push(
         return Ok(());
     };
     print(&format!(
-        "{} is in cluster.toml, but the agent does not use that file yet. The file is copied to every host first.\n",
+        "{} is in cluster.toml, but the agent does not use that file yet. The file will be copied to every host first.\n",
         guest.domain
     ));
     require_confirmation(options.yes)?;
@@ -202,12 +200,10 @@ fn apply_same_disk_to_protected_guests(
         let Some(running_host) = status.workload_named(name).and_then(|workload| workload.running_host())
         else {
             return Err(CommandError::failed(format!(
-                "{name} does not run. Start it, or run `palisade guest define {name}` on the host that has its disks"
+                "{name} is not running. Start it, or run `palisade guest define {name}` on the host that has its disks"
             )));
         };
-        print(&format!(
-            "The other hosts will start {name} from the disks that they have under these paths.\n"
-        ));
+        print(&format!("The other hosts will start {name} from their own devices at these paths.\n"));
         require_confirmation(options.yes)?;
         hosts.ask(
             replicated::find_host(hosts, running_host)?,
@@ -362,7 +358,7 @@ fn undo_adoption(hosts: &HostConnections, plan: &GuestAddPlan<'_>) {
     for host in hosts.all() {
         if let Err(error) = hosts.ask(host, &remote_tasks::hand_guests_back(&host.name, &new_guests)) {
             eprintln!(
-                "warning: {}. Check the autostart of the guests there with `virsh list --all --autostart`",
+                "warning: {}. Check the autostart of the VMs there with `virsh list --all --autostart`",
                 error.message
             );
         }
@@ -379,8 +375,12 @@ fn await_protection(guests: &[AddedGuest<'_>]) -> Result<(), CommandError> {
     };
     let all_protected = |status: &Status| guests.iter().all(|guest| is_protected(status, guest));
     let read_status = || agent_socket::status(Path::new(AGENT_SOCKET));
+    let mut notice = WaitNotice::start();
     wait::until_true(PROTECTION_TIMEOUT, POLL_INTERVAL, || {
-        read_status().is_ok_and(|status| all_protected(&status))
+        let Ok(status) = read_status() else { return false };
+        let Some(guest) = guests.iter().find(|guest| !is_protected(&status, guest)) else { return true };
+        notice.update(&format!("the agents do not report {} as protected yet", guest.workload));
+        false
     });
 
     let status = read_status()?;
@@ -394,13 +394,13 @@ fn await_protection(guests: &[AddedGuest<'_>]) -> Result<(), CommandError> {
             Some(host) => {
                 format!("{name} runs on {host}, and can also run on {}\n", failover_hosts.join(", "))
             }
-            None => format!("no agent reports that {name} runs\n"),
+            None => format!("no agent reports {name} as running\n"),
         };
         print(&line);
     }
     if !all_protected(&status) {
         return Err(CommandError::failed(
-            "the guests were added, but not all are protected. To see the cause, run `palisade guest list`",
+            "the VMs were added, but not all are protected. To see the cause, run `palisade guest list`",
         ));
     }
     Ok(())
@@ -416,7 +416,7 @@ fn check_none_left_out(objections: &[Objection]) -> CommandResult {
         .map(|Objection { guest, reason }| format!("{guest} is NOT PROTECTED: {reason}"))
         .collect();
     Err(CommandError::failed(format!(
-        "{}. To leave a guest unprotected on purpose, run `palisade guest ignore NAME`",
+        "{}. To leave a VM unprotected on purpose, run `palisade guest ignore NAME`",
         reasons.join(". ")
     )))
 }

@@ -47,7 +47,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         None => ('a'..='z')
             .map(|letter| format!("vd{letter}"))
             .find(is_free)
-            .ok_or_else(|| CommandError::failed("the guest has no free name for a disk"))?,
+            .ok_or_else(|| CommandError::failed("the VM has no free disk name"))?,
     };
     let mut layout = replicated.layout.clone();
     match layout.volumes.iter_mut().find(|volume| volume.disk == disk) {
@@ -58,11 +58,11 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     let bytes = layout.volumes.last().map_or(*bytes, |volume| volume.bytes);
     replicated.layout = layout;
 
-    print(&format!("{name} gets the empty disk {disk} with {}.\n", format_size(bytes)));
+    print(&format!("{name} will get a new, empty disk {disk} of {}.\n", format_size(bytes)));
     let disk = replicated.attach_disk_after_confirmation(&hosts, &disk, || require_confirmation(*yes))?;
     replicated.layout.unattached_disk = None;
     replicated.layout.zeroed_bytes = None;
     crate::guests::replicated::configure_volumes(&hosts, &replicated.layout)?;
-    print(&format!("{name} has the disk {disk} now\n"));
+    print(&format!("disk {disk} was added to {name}\n"));
     Ok(ExitCode::SUCCESS)
 }

@@ -33,7 +33,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
     if let Some(xml) = &guest.xml {
         return Err(CommandError::failed(format!(
-            "guest {} starts from {}. Edit that file on every host",
+            "VM {} starts from {}. Edit that file on every host",
             guest.domain,
             xml.display()
         )));
@@ -49,7 +49,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
 
     palisade_guests::adoption::define(&status.host, &guest, options.trust)?;
     print(&format!(
-        "guest {} is defined on {}. Edit it with virsh or virt-manager, then run `palisade workload start {name}`\n",
+        "VM {} is defined on {}. Edit it with virsh or virt-manager, then run `palisade workload start {name}`\n",
         guest.domain, status.host
     ));
     Ok(ExitCode::SUCCESS)

@@ -49,13 +49,13 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     let volume = volume.ok_or_else(|| unknown_name_error("replicated disk", disk, &known_disks))?;
     if *bytes < volume.bytes {
         return Err(CommandError::usage(format!(
-            "disk {disk} already has {}, and a disk never shrinks. Write the new size, not the difference",
+            "disk {disk} is already {}, and cannot be shrunk. Specify the new size, not the difference",
             format_size(volume.bytes)
         )));
     }
 
     print(&format!(
-        "Disk {disk} of {name} grows from {} to {}. This cannot be undone.\n",
+        "Disk {disk} of {name} will grow from {} to {}. This cannot be undone.\n",
         format_size(volume.bytes),
         format_size(*bytes)
     ));
@@ -63,7 +63,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     let layout_disk_name = volume.disk.clone();
     replicated.attach_disk_after_confirmation(&hosts, &layout_disk_name, || require_confirmation(*yes))?;
     print(&format!(
-        "disk {disk} of {name} has {} now. Enlarge its partition and its file system inside the guest\n",
+        "disk {disk} of {name} is now {}. Enlarge its partition and file system inside the VM\n",
         format_size(*bytes)
     ));
     Ok(ExitCode::SUCCESS)

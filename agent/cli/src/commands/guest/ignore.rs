@@ -63,7 +63,7 @@ pub(crate) fn run(Options { names, undo }: &Options) -> CommandResult {
         } else {
             "is no longer ignored"
         };
-        print(&format!("guest {name} on {} {outcome}\n", host.name));
+        print(&format!("VM {name} on {} {outcome}\n", host.name));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -89,11 +89,11 @@ fn hosts_with_unprotected_guest<'a>(
         Ok(matching_hosts)
     } else if has_protected_guest {
         Err(CommandError::failed(format!(
-            "guest {name} is protected. Hand it back to libvirt with `palisade guest remove` first"
+            "VM {name} is protected. Hand it back to libvirt with `palisade guest remove` first"
         )))
     } else {
         Err(CommandError::usage(format!(
-            "no host has a guest `{name}`. `palisade guest list` shows the guests that run"
+            "no host has a VM named `{name}`. To list the running VMs, run `palisade guest list`"
         )))
     }
 }

@@ -156,8 +156,7 @@ fn format_guests(guests: &[GuestRow<'_>], status: &Status) -> String {
         }
     }
     if rows.is_empty() {
-        return "no guest is protected. To protect the guests that run, run `palisade guest add --all`\n"
-            .to_owned();
+        return "no VM is protected. To protect the running VMs, run `palisade guest add --all`\n".to_owned();
     }
     rows.insert(
         0,

@@ -71,7 +71,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     check_definitions_are_reachable(&hosts, &existing_guests, &definitions)?;
     for DeletedGuest { guest, .. } in &deleted_guests {
         print(&format!(
-            "No host has the disks of guest {} any more, so no host keeps its definition.\n",
+            "The disks of VM {} no longer exist on any host, so its definition will be removed everywhere.\n",
             guest.domain
         ));
     }
@@ -83,9 +83,9 @@ pub(crate) fn run(options: &Options) -> CommandResult {
 
     let restarts: String = drbd_removals.iter().map(ReplicatedGuestRemoval::describe).collect();
     print(&format!(
-        "No host starts {} any more when a host is lost, and no backup is made. {}\ncluster.toml changes on every host:\n{diff}",
+        "{} will no longer fail over or be backed up. {}\ncluster.toml changes on every host:\n{diff}",
         options.names.join(", "),
-        if restarts.is_empty() { "No guest is restarted." } else { &restarts }
+        if restarts.is_empty() { "No VM is restarted." } else { &restarts }
     ));
     require_confirmation(options.yes)?;
 
@@ -103,7 +103,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         for host in hosts.all() {
             hosts.ask(host, &remote_tasks::discard_guest(deleted))?;
         }
-        print(&format!("guest {} is removed\n", deleted.guest.domain));
+        print(&format!("VM {} was removed\n", deleted.guest.domain));
     }
     let handed_back = hand_back_to_libvirt(&hosts, &existing_guests, &definitions)?;
     for removal in &drbd_removals {
@@ -113,7 +113,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     match existing_guests.iter().find(|guest| !handed_back.contains(&guest.domain)) {
         None => Ok(ExitCode::SUCCESS),
         Some(guest) => Err(CommandError::failed(format!(
-            "guest {} was removed from the cluster, but no host has its newest definition in libvirt. Its saved state was not deleted: /usr/share/doc/palisade/manual/reference/virtual-machines.md#where-the-state-is",
+            "VM {} was removed from the cluster, but no host has its newest definition in libvirt. Its saved state was not deleted: /usr/share/doc/palisade/manual/reference/virtual-machines.md#where-the-state-is",
             guest.domain
         ))),
     }
@@ -149,7 +149,7 @@ fn check_removable(cluster: &Cluster, guest: &GuestSpec, name: &str) -> Result<(
     let workload = &guest.workload;
     if guest.xml.is_some() {
         return Err(CommandError::failed(format!(
-            "guest {name} starts from a file, so libvirt has no lasting definition of it. Run `palisade guest add {}` first",
+            "VM {name} starts from a file, so libvirt has no persistent definition of it. Run `palisade guest add {}` first",
             guest.domain
         )));
     }
@@ -159,13 +159,13 @@ fn check_removable(cluster: &Cluster, guest: &GuestSpec, name: &str) -> Result<(
     };
     if !cluster.workload_named(workload).is_some_and(has_no_other_parts) {
         return Err(CommandError::failed(format!(
-            "workload {workload} has other parts besides guest {name}. Remove them from cluster.toml first, and run `palisade push`"
+            "workload {workload} has other parts besides VM {name}. Remove them from cluster.toml first, and run `palisade push`"
         )));
     }
     let workload_id = cluster.workload_named(workload).map(|workload| workload.id);
     if let Some(backup) = cluster.backup_tables().find(|backup| backup.workload == workload_id) {
         return Err(CommandError::failed(format!(
-            "backup {} saves guest {name}. Remove that [[backup]] from cluster.toml first. Its repository stays",
+            "backup {} covers VM {name}. Remove that [[backup]] from cluster.toml first. Its repository will be kept",
             backup.name
         )));
     }
@@ -184,7 +184,7 @@ fn check_no_live_restore(workload: &str) -> Result<(), CommandError> {
     let restores = running_restores::in_cluster(&status);
     match restores.iter().find(|restore| restore.is_live && restore.workload.as_deref() == Some(workload)) {
         Some(restore) => Err(CommandError::failed(format!(
-            "the {} has not ended. Wait for it. If the guest was deleted, delete {} on that host",
+            "the {} is still in progress. Wait for it to finish. If the VM was deleted, delete {} on that host",
             restore.title(),
             live_restore::record_path(&restore.backup).display()
         ))),
@@ -220,7 +220,7 @@ fn check_definitions_are_reachable(
     }
     match guests.iter().find(|guest| find_definition(definitions, guest).is_none()) {
         Some(guest) => Err(CommandError::failed(format!(
-            "only a host that is away has guest {0} in libvirt. Run `palisade guest define {0}` first",
+            "VM {0} is only defined on an unreachable host. Run `palisade guest define {0}` first",
             guest.workload
         ))),
         None => Ok(()),
@@ -264,7 +264,7 @@ fn hand_back_to_libvirt(
             let state = if *is_active { "runs" } else { "is shut off" };
             let autostart = if *has_autostart { "on" } else { "off" };
             print(&format!(
-                "guest {name} {state} on {}, and belongs to libvirt there. Its autostart is {autostart}\n",
+                "VM {name} {state} on {}, and is managed by libvirt again. Its autostart is {autostart}\n",
                 host.name
             ));
             handed_back.push(guest.domain.clone());

@@ -82,7 +82,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     let mut targets = from_cluster(cluster)?;
     if requested.ssh_destination.is_none() {
         return Err(CommandError::usage(format!(
-            "{} is this host, which is in the cluster already. Name the new host",
+            "{} is this host, which is already in the cluster. Specify the new host",
             requested.name
         )));
     }
@@ -135,7 +135,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     let host_count = new_config.cluster().hosts.len();
     if new_config.cluster().witness.is_some() && WITNESS_CAPACITIES.contains(&(host_count - 1)) {
         print(&format!(
-            "note: the witness has no memory yet for {host_count} hosts. Run `palisade keygen witness`, and the command that it prints\n"
+            "note: the witness has not reserved memory for {host_count} hosts yet. Run `palisade keygen witness`, and the command that it prints\n"
         ));
     }
     Ok(ExitCode::SUCCESS)
@@ -286,7 +286,10 @@ impl NewHost<'_> {
             ));
         }
         if !workloads.is_empty() {
-            effects.push(format!("These workloads may then run on {name} too: {}", workloads.join(", ")));
+            effects.push(format!(
+                "These workloads will also be allowed to run on {name}: {}",
+                workloads.join(", ")
+            ));
         }
         Ok(workloads)
     }

@@ -98,7 +98,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         && !disk.starts_with('/')
     {
         return Err(CommandError::usage(format!(
-            "--disk {disk}: write the whole path of the device, such as /dev/sdb"
+            "--disk {disk}: use the absolute path of the device, such as /dev/sdb"
         )));
     }
     let bmc_option = check_bmc_option(&old_config, old_host, options.bmc.as_deref())?;
@@ -163,7 +163,8 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     if problems.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
-    problems.push(format!("{name} is a member, but cannot take these workloads over. Install what it lacks"));
+    problems
+        .push(format!("{name} is a member, but cannot take over these workloads. Install what is missing"));
     Err(combine_errors(&problems))
 }
 
@@ -219,7 +220,7 @@ fn find_obstacles(
         .collect();
     if !missing_ips.is_empty() {
         obstacles.push(format!(
-            "{name} has no network interface with the address {}, which the cluster knows. Give {name} this address, or correct `links` in cluster.toml",
+            "{name} has no network interface with the address {}, which is configured for it. Give {name} this address, or correct `links` in cluster.toml",
             missing_ips.join(" and ")
         ));
     }
@@ -348,7 +349,7 @@ fn device_settings(
             setting("ca", quote_toml(&certificate_file(host_name))),
         ]),
         _ => Err(CommandError::failed(format!(
-            "device `{}` in cluster.toml has another kind than the new BMC. Write its new settings by hand (`man 5 palisade.toml`), then run the same command again",
+            "device `{}` in cluster.toml is of a different kind than the new BMC. Update its settings by hand (`man 5 palisade.toml`), then run the same command again",
             device.name
         ))),
     }

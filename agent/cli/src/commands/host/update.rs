@@ -63,20 +63,20 @@ pub(super) fn run(options: &Options) -> CommandResult {
     }
     if !is_safe {
         return Err(CommandError::failed(
-            "nothing was done, for the reasons above. Correct them, then run the same command again",
+            "nothing was done, for the reasons above. Fix them, then run the same command again",
         ));
     }
 
     let program = cluster.update.update_command.iter().flatten().next().map_or("apt or dnf", String::as_str);
     let reboots = match cluster.update.reboot_policy {
-        RebootPolicy::IfNeeded => "reboots if that is needed",
+        RebootPolicy::IfNeeded => "reboots if necessary",
         RebootPolicy::Always => "reboots",
         RebootPolicy::Never => "does not reboot",
     };
     let name = &plan.name;
     print(&format!(
         "In this order, each host is updated by {program}, {reboots}, and gets its workloads back.\n\
-         Your ssh session ends if this host reboots. `palisade plan show {name}` shows how far the update is\n"
+         Your ssh session ends if this host reboots. To see the progress, run `palisade plan show {name}`\n"
     ));
     if options.dry_run {
         return Ok(ExitCode::SUCCESS);

@@ -104,7 +104,7 @@ pub(super) fn find(machine: &WitnessMachine<'_>, user: Option<&str>) -> Result<W
         }
     }
     Err(format!(
-        "the certificate of the MQTT broker does not match the broker's address ({}). Make a new certificate with the commands in /usr/share/doc/palisade/manual/how-to/broker-with-tls.md",
+        "the certificate of the MQTT broker does not match the broker's address ({}). Create a new certificate with the commands in /usr/share/doc/palisade/manual/how-to/broker-with-tls.md",
         name_mismatches.join("; ")
     ))
 }
@@ -123,7 +123,7 @@ pub(super) fn mosquitto_address(machine: &WitnessMachine<'_>) -> Result<Option<S
     Ok(addresses.find(|address| address.ip() == machine.address && listens_on(address.port())))
 }
 
-const CLIENT_CERTIFICATES_MESSAGE: &str = "the witness's MQTT broker requires a certificate from each host, and `palisade init` cannot make these. Run `palisade init` without --witness, \
+const CLIENT_CERTIFICATES_MESSAGE: &str = "the witness's MQTT broker requires a certificate from each host, and `palisade init` cannot create them. Run `palisade init` without --witness, \
                        then add [witness] to cluster.toml and run `palisade push`";
 
 fn requires_client_certificates(mosquitto: &str) -> bool {
@@ -326,8 +326,7 @@ impl WitnessBroker {
             let message = match self.log_in(Some((user, &password))) {
                 Ok(()) => return Ok(password),
                 Err(ConnectError::LoginRejected) => format!(
-                    "the MQTT broker {} rejected this password of {user}. `mosquitto_passwd` on the broker's machine sets a new password. If \
-                     the hosts have another user name at the broker, run the same command again with --broker-user NAME",
+                    "the MQTT broker {} rejected this password of {user}. To set a new password, run `mosquitto_passwd` on the broker's machine. If the hosts use a different user name, run the same command again with --broker-user NAME",
                     self.url
                 ),
                 Err(ConnectError::NameMismatch(message) | ConnectError::Other(message)) => {
@@ -348,8 +347,7 @@ impl WitnessBroker {
         let broker = parse_broker_lines(&self.config_lines()).map_err(other_error)?;
         check_port_open(&broker.host, broker.port).map_err(|error| {
             let hint = if self.ca.is_none() {
-                ". By default, mosquitto accepts only connections from its own machine. To have it set up, add --yes. If it is set up \
-                 already, check that it is running, and that no firewall blocks this port"
+                ". By default, mosquitto accepts only connections from its own machine. To have it set up, add --yes. If it is already set up, check that it is running, and that no firewall blocks this port"
             } else {
                 ". Check that mosquitto is running on the broker's machine, and that no firewall blocks this port"
             };

@@ -121,7 +121,7 @@ fn warn_and_offer_to_open(
 
     for (address, protocol) in blocked {
         print(&format!(
-            "warning: {name} cannot be reached at {address}/{protocol}. Check the cable, and each firewall on the way\n"
+            "warning: {name} cannot be reached at {address}/{protocol}. Check the cable, and any firewalls in between\n"
         ));
     }
     Ok(())

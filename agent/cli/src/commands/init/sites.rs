@@ -44,7 +44,7 @@ pub(super) fn assign_sites(
         |listed: &str, host: &[&str; 2]| host.iter().any(|name| name.eq_ignore_ascii_case(listed));
     let mut errors = Vec::new();
     if !matches!(site_options, [first, second] if first.name != second.name) {
-        errors.push("a cluster has two sites, or none. Write --site once for each of the two".to_owned());
+        errors.push("a cluster has two sites, or none. Give --site exactly twice".to_owned());
     }
     for listed in site_options.iter().flat_map(|site| &site.hosts) {
         if !hosts.iter().any(|host| refers_to(listed, host)) {
@@ -58,7 +58,7 @@ pub(super) fn assign_sites(
             site_options.iter().filter(|site| site.hosts.iter().any(|listed| refers_to(listed, host)));
         match (matching_sites.next(), matching_sites.next()) {
             (Some(site), None) => sites.push(Some(site.name.clone())),
-            _ => errors.push(format!("name {} in exactly one --site", host[0])),
+            _ => errors.push(format!("{} must appear in exactly one --site", host[0])),
         }
     }
     if errors.is_empty() { Ok(sites) } else { Err(errors) }

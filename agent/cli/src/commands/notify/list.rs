@@ -28,7 +28,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         print(&format!("MUTED until {} by {}\n", format_utc_ms(mute.until_ms), mute.operator_and_reason));
     }
     if notices.all.is_empty() {
-        print("there was no notification yet\n");
+        print("no notifications have been sent yet\n");
     }
     for notice in &notices.all {
         let acknowledgement = notice
@@ -53,16 +53,16 @@ pub(crate) fn run(options: &Options) -> CommandResult {
                 "  {}: {}{}\n",
                 problem.event,
                 problem.description,
-                if problem.is_over && !notice.is_one_off_message { " (over)" } else { "" }
+                if problem.is_over && !notice.is_one_off_message { " (resolved)" } else { "" }
             ));
         }
         if notice.unlisted_problem_count > 0 {
-            print(&format!("  problems that have found no room: {}\n", notice.unlisted_problem_count));
+            print(&format!("  further problems that are not listed: {}\n", notice.unlisted_problem_count));
         }
         for (channel, delivery) in &notice.deliveries {
             let result = if delivery.has_failed { "NOT SENT" } else { "sent" };
             print(&format!(
-                "  channel {channel} has got {}. {result} at {}: {}\n",
+                "  channel {channel}: {} delivered. Last attempt: {result} at {}: {}\n",
                 delivery.delivered_count,
                 format_utc_ms(delivery.last_attempt_ms),
                 delivery.answer

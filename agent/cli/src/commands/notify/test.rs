@@ -26,7 +26,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     let channel_names: Vec<String> = channels.iter().map(|channel| channel.name.clone()).collect();
     if channel_names.is_empty() {
         return Err(CommandError::usage(format!(
-            "there is no channel. To add one, write a [[notify]] into {CONFIG_PATH}"
+            "no notification channel is configured. Add a [[notify]] to {CONFIG_PATH}"
         )));
     }
     if let Some(name) = &options.channel {

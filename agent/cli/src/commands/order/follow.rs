@@ -14,7 +14,7 @@ use palisade_config::OrderKind;
 use rumqttc::{AsyncClient, Publish};
 use tokio::sync::{mpsc, watch};
 
-use crate::command::{CommandError, CommandResult, print};
+use crate::command::{CommandError, CommandResult, WaitNotice, print};
 
 /// How long to wait for a status that mentions the order. A host publishes its status every 10 s. If none
 /// arrives in this time, either our broker account may not read the status, or the host does not report the
@@ -51,7 +51,7 @@ pub(super) async fn await_order_completion(
     };
     outcome.unwrap_or_else(|| {
         let SignableOrder { recipient_host, subject, .. } = order;
-        eprintln!("warning: the result is unknown, because the broker has no state of {recipient_host} that shows it. Run `palisade why {subject}` on {recipient_host}");
+        eprintln!("warning: the result is unknown, because {recipient_host} has not published it to the broker. Run `palisade why {subject}` on {recipient_host}");
         Ok(ExitCode::SUCCESS)
     })
 }
@@ -65,6 +65,7 @@ async fn await_effect(
 ) -> Option<CommandResult> {
     let accepted_at = tokio::time::Instant::now();
     let mut pending_reason = None;
+    let mut notice = WaitNotice::start();
     loop {
         let timeout = if pending_reason.is_some() { EFFECT_TIMEOUT } else { FIRST_REPORT_TIMEOUT };
         let has_new_status =
@@ -88,7 +89,10 @@ async fn await_effect(
                 return Some(Ok(ExitCode::SUCCESS));
             }
             EffectProgress::Failed(error) => return Some(Err(CommandError::failed(error))),
-            EffectProgress::Pending(state) | EffectProgress::Stuck(state) => pending_reason = Some(state),
+            EffectProgress::Pending(state) | EffectProgress::Stuck(state) => {
+                notice.update(&state);
+                pending_reason = Some(state);
+            }
         }
     }
 }

@@ -67,7 +67,7 @@ pub(crate) fn run(Options { name, answer, question, choice, reason, following }:
         && (!is_asking_question || question != run.question())
     {
         return Err(CommandError::failed(format!(
-            "the plan does not ask this question now: {}",
+            "the plan is not waiting at this question: {}",
             run.summary()
         )));
     }

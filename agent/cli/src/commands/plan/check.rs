@@ -39,7 +39,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     };
     if plans.is_empty() {
         return Err(CommandError::usage(
-            "the configuration has no [[plan]]. To check a shipped plan, add its name from `palisade plan list`",
+            "the configuration has no [[plan]]. To check a built-in plan, give its name from `palisade plan list`",
         ));
     }
 
@@ -56,7 +56,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         print(&format!(
             "plan {}: {}\n",
             plan.name,
-            if problems.is_empty() { "could run" } else { "COULD NOT RUN" }
+            if problems.is_empty() { "ready to run" } else { "CANNOT RUN" }
         ));
         for problem in &problems {
             print(&format!("  {problem}\n"));

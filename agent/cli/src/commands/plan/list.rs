@@ -19,7 +19,7 @@ pub(crate) fn run(_: &Options) -> CommandResult {
     // The list must also work when the cluster is down. Without an agent, only the last runs are unknown. The
     // agent stores the state of each run in a *note*, a small document that all hosts share.
     let notes = agent_socket::status(Path::new(AGENT_SOCKET)).ok().map(|status| status.notes);
-    let mut rows = vec![["PLAN", "STEPS", "LAST RUN", "ABOUT"].map(str::to_owned).to_vec()];
+    let mut rows = vec![["PLAN", "STEPS", "LAST RUN", "DESCRIPTION"].map(str::to_owned).to_vec()];
     for plan in load_config(Path::new(CONFIG_PATH))?.all_plans() {
         let last_run = match &notes {
             None => "unknown".to_owned(),

@@ -73,7 +73,7 @@ fn print_steps(plan: &PrintablePlan) {
 
 fn print_run(run: &PlanRun) {
     print(&format!(
-        "\nRun {}, begun at {} by {} ({})\n",
+        "\nRun {}, started at {} by {} ({})\n",
         run.number,
         format_utc_ms(run.began_ms),
         run.ordered_by,

@@ -49,7 +49,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     }
     if !not_moved.is_empty() {
         return Err(CommandError::failed(format!(
-            "not at home: {}. Correct the causes above, then run this command again",
+            "these workloads did not fail back: {}. Fix the causes above, then run this command again",
             join_with_and(&not_moved)
         )));
     }

@@ -92,12 +92,13 @@ fn check_witness_location(site: &str) -> Option<Finding> {
         WitnessSharedFate::BrokerInWorkload(workload) => {
             (false, format!("its broker has the address of workload {workload}"))
         }
-        WitnessSharedFate::BrokerInSiteNetwork(address) => {
-            (true, format!("WARNING: its broker {address} is in a network of {name}, so it may stand there"))
-        }
+        WitnessSharedFate::BrokerInSiteNetwork(address) => (
+            true,
+            format!("WARNING: its broker {address} is in a network of {name}, so it may be located there"),
+        ),
     };
     let detail = format!(
-        "{reason}. If the witness is lost with {name}, the other site stops its own workloads too. Run the witness and its broker at a third place"
+        "{reason}. If the witness fails together with {name}, the other site stops its own workloads too. Run the witness and its broker at a third location"
     );
     Some(Finding { topic: "witness's place".to_owned(), is_met, detail })
 }
@@ -107,10 +108,10 @@ fn format_report(site: &str, would_take_over: bool, findings: &[Finding]) -> Str
         vec![topic.clone(), if *is_met { "yes" } else { "NO" }.to_owned(), detail.clone()]
     };
     let outcome = if would_take_over {
-        "would take over by itself"
+        "would take over automatically"
     } else {
-        "would NOT take over everything by itself"
+        "would NOT take over everything automatically"
     };
     let rows: Vec<Vec<String>> = findings.iter().map(row).collect();
-    format!("If site {site} were lost now, the other site {outcome}.\n\n{}", format_table(&rows))
+    format!("If site {site} failed now, the other site {outcome}.\n\n{}", format_table(&rows))
 }

@@ -31,7 +31,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
 
     print(&format!("{}\n", format_sites(&status).trim_end()));
     for site in status.sites.iter().filter(|site| site.survives_partition == Some(true)) {
-        print(&format!("\nIf the link between the sites broke now, {} would go on.\n", site.name));
+        print(&format!("\nIf the link between the sites failed now, {} would keep running.\n", site.name));
     }
     for alarm in status.active_alarms().filter(|alarm| alarm.subject.site.is_some()) {
         print(&format!("\nALARM: {}\n", alarm.message));

@@ -11,7 +11,7 @@ use palisade_config::{Cluster, ConfigWithText};
 use palisade_os::destroy;
 use palisade_os::wait::{PollResult, WaitError, until};
 
-use crate::command::{CommandError, io_error, print};
+use crate::command::{CommandError, WaitNotice, io_error, print};
 use crate::config_change::{StagingReports, push_with_files};
 use crate::config_files::CONFIG_PATH;
 use crate::hosts::{HostConnections, require_all_ok};
@@ -50,7 +50,7 @@ pub(super) fn take_over(
         stop_resources_and_push(hosts, config, workload_tables, yes)?;
         // Let the workloads start before Pacemaker is disabled, because disabling a unit reloads systemd and
         // would delay them. The caller reports a workload that does not become healthy.
-        drop(super::await_status(super::WORKLOAD_TIMEOUT, super::all_workloads_healthy));
+        super::await_healthy_workloads();
     }
 
     require_all_ok(hosts.run_on_each(
@@ -90,7 +90,7 @@ fn stop_resources_and_push(
     let before_commit = |reports: &StagingReports| {
         if !pacemaker::is_running()? {
             return Err(CommandError::failed(
-                "Pacemaker does not run on this host, so it cannot tell that its resources are stopped. Start it",
+                "Pacemaker is not running on this host, so it cannot confirm that its resources are stopped. Start Pacemaker first",
             ));
         }
         hosts.ask_all(&remote_tasks::check_can_fence(None))?;
@@ -123,7 +123,7 @@ fn stop_resources_and_push(
     push_result.map_err(|error| {
 if stop_was_requested.get() {
 error.with_hint_if(true, &format!(
-"Pacemaker was told to stop its resources. To go on, run `palisade start` again. To go back, stop palisade on all hosts, then run `{RESUME_COMMAND}`"
+"Pacemaker was told to stop its resources. To continue, run `palisade start` again. To go back, stop palisade on all hosts, then run `{RESUME_COMMAND}`"
 ))
 } else {
 error.with_hint_if(true, "Pacemaker was not changed")
@@ -133,10 +133,13 @@ error.with_hint_if(true, "Pacemaker was not changed")
 
 fn stop_resources() -> Result<(), String> {
     pacemaker::stop_resources()?;
+    let mut notice = WaitNotice::start();
     let poll = || match pacemaker::active_resources().as_deref() {
         Ok([]) => PollResult::Done(()),
         Ok([ActiveResource { id, node, .. }, ..]) => {
-            PollResult::Pending(format!("Pacemaker still runs {id} on {node}"))
+            let state = format!("Pacemaker still runs {id} on {node}");
+            notice.update(&state);
+            PollResult::Pending(state)
         }
         Err(error) => PollResult::Failed(error.clone()),
     };

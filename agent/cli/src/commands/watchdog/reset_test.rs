@@ -79,7 +79,7 @@ impl WatchdogResetTest<'_> {
         };
         let facts_after = until(BOOT_TIMEOUT, POLL_INTERVAL, poll).map_err(
             |(WaitError::Failed(reason) | WaitError::TimedOut(reason))| {
-                self.host_error(&format!("the host has not returned. Look at its console ({reason})"))
+                self.host_error(&format!("the host has not come back. Check its console ({reason})"))
             },
         )?;
 
@@ -91,10 +91,9 @@ impl WatchdogResetTest<'_> {
         match (facts_after.last_test, facts_after.kernel_obstacle) {
             (WatchdogTestResult::HostWasReset { .. }, None) => Ok(()),
             (WatchdogTestResult::HostWasReset { .. }, Some(reason)) => Err(self.host_error(&reason)),
-            (WatchdogTestResult::NotTested | WatchdogTestResult::Failed, _) => {
-                Err(self
-                    .host_error("the test has not passed. `palisade check watchdog` on that host shows why"))
-            }
+            (WatchdogTestResult::NotTested | WatchdogTestResult::Failed, _) => Err(self.host_error(
+                "the watchdog did not pass the test. To see why, run `palisade check watchdog` on that host",
+            )),
         }
     }
 

@@ -53,7 +53,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         let line = format!("margin = \"{margin_s}s\"");
         if text == current_config.text() {
             return Err(CommandError::failed(format!(
-                "a watchdog resets its host late. Write `{line}` under [watchdog], and run `palisade push`"
+                "a watchdog resets its host too late. Set `{line}` under [watchdog], and run `palisade push`"
             )));
         }
         text = append_lines(&text, &format!("{line}\n"));
@@ -73,7 +73,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
 
     let is_enforced = is_cluster_running && current_config.cluster().fencing.mode == FencingMode::Enforce;
     let next_step = if is_enforced {
-        "`palisade failback` returns the workloads that have moved"
+        "To move the workloads back, run `palisade failback`"
     } else {
         "Run `palisade start` next"
     };
@@ -92,7 +92,7 @@ fn check_cluster_state(hosts: &HostConnections, host_facts: &[HostFacts]) -> Res
     let is_cluster_running = host_facts.iter().any(|host| host.is_agent_running);
     match host_facts.iter().find(|host| host.is_agent_running != is_cluster_running) {
         Some(host) => Err(CommandError::failed(format!(
-            "the agent of {} does not run. Run `systemctl start palisade` there first",
+            "the agent on {} is not running. Run `systemctl start palisade` there first",
             host.name
         ))),
         None => Ok(is_cluster_running),
@@ -149,7 +149,7 @@ fn preserve_grace_period(text: String) -> String {
 
 fn watchdog_table(device: &Path, never_paused: bool) -> String {
     format!(
-        "\n# The watchdog resets a host that hangs or has lost its quorum. Run `palisade watchdog setup` again for each new host or mainboard.\n\
+        "\n# The watchdog resets a host that hangs or has lost quorum. Run `palisade watchdog setup` again for each new host or mainboard.\n\
          [watchdog]\ndevice = {}\nruns_while_frozen = true\nrequire_test = true\n{}",
         quote_toml(&device.display().to_string()),
         if never_paused { "never_paused = true\n" } else { "" }
@@ -175,7 +175,7 @@ fn test_remote_hosts<'a>(
         hosts_to_test.iter().find(|(host, facts)| facts.is_setting_up && host.ssh_destination.is_some())
     {
         return Err(CommandError::failed(format!(
-            "{} is still setting up the watchdogs. `journalctl -fu {CONTINUATION_UNIT}` there shows how far it is",
+            "{} is still setting up the watchdogs. To see its progress, run `journalctl -fu {CONTINUATION_UNIT}` there",
             host.name
         )));
     }
@@ -254,7 +254,7 @@ fn continue_on_other_host(
 fn describe_resets(hosts_to_test: &[(&TargetHost, &WatchdogFacts)], is_cluster_running: bool) -> String {
     let names: Vec<&str> = hosts_to_test.iter().map(|(host, _)| host.name.as_str()).collect();
     let mut text =
-        format!("One after the other, these hosts are reset without a shutdown: {}\n", names.join(", "));
+        format!("These hosts will be reset one at a time, without a clean shutdown: {}\n", names.join(", "));
     if is_cluster_running {
         text += "The workloads of each host move away first.\n";
     }

@@ -78,7 +78,7 @@ pub(super) fn systemctl(arguments: &[&str]) -> Result<bool, CommandError> {
         return Ok(true);
     }
     Err(CommandError::failed(format!(
-        "`systemctl {} {UNIT}` has failed. `journalctl -u {UNIT}` shows why",
+        "`systemctl {} {UNIT}` failed. To see why, run `journalctl -u {UNIT}`",
         arguments.join(" ")
     )))
 }

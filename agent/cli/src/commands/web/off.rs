@@ -14,7 +14,7 @@ pub(crate) struct Options {}
 pub(crate) fn run(_: &Options) -> CommandResult {
     if !systemctl(&["disable", "--now"])? {
         return Err(CommandError::failed(
-            "this machine has no systemd, so stop `palisade-web` by your service manager",
+            "this machine has no systemd, so stop `palisade-web` with your service manager",
         ));
     }
     print("the web UI is off. To start it again, run `palisade web`\n");

@@ -22,12 +22,12 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     let Some(index) = store.tokens.iter().position(|token| token.name.eq_ignore_ascii_case(name)) else {
         let token_names: Vec<&str> = store.tokens.iter().map(|token| token.name.as_str()).collect();
         return Err(CommandError::usage(format!(
-            "there is no token `{name}`. Known: {}",
+            "there is no token `{name}`. Existing tokens: {}",
             join_with_and(&token_names)
         )));
     };
     store.tokens.remove(index);
     folder.write_tokens(&store)?;
-    print(&format!("the token of {name} is revoked\n"));
+    print(&format!("the token for {name} was revoked\n"));
     Ok(ExitCode::SUCCESS)
 }

@@ -57,16 +57,18 @@ pub(super) fn create(
     store.tokens.retain(|token| !token.name.eq_ignore_ascii_case(name));
     if store.tokens.len() >= TOKENS_MAX {
         return Err(CommandError::failed(format!(
-            "there are {TOKENS_MAX} tokens already. Run `palisade web revoke NAME` first"
+            "there are already {TOKENS_MAX} tokens. Run `palisade web revoke NAME` first"
         )));
     }
 
-    let secret = new_secret().ok_or_else(|| CommandError::failed("the kernel gives no random numbers"))?;
+    let secret = new_secret().ok_or_else(|| CommandError::failed("the kernel provides no random bytes"))?;
     let token = Token { name: name.to_owned(), role, sha256: hash_secret(&secret), expires_at_unix_s };
     let until = humantime::format_rfc3339_seconds(token.expires_at());
     store.tokens.push(token);
     folder.write_tokens(&store)?;
-    eprintln!("The token of {name} has the role {role}, and is valid until {until}. It is shown only now:");
+    eprintln!(
+        "The token for {name} has the role {role}, and is valid until {until}. It will not be shown again:"
+    );
     print(&format!("{}\n", *secret));
     Ok(())
 }

@@ -100,7 +100,7 @@ pub(super) fn run(options: &Options) -> CommandResult {
     let chosen_hosts: Vec<&TargetHost> =
         hosts.all().iter().filter(|host| plan.hosts.contains(&host.name)).collect();
     for host in &plan.hosts {
-        let hint = "The service may start there at boot. Start that host first. Only if it lacks the service, leave it out with --hosts";
+        let hint = "The service may start there at boot. Start that host first. Exclude it with --hosts only if the service is not installed there";
         hosts.require_host(host).map_err(|error| error.with_hint_if(true, hint))?;
     }
     crate::pacemaker::reject_shared_workloads(&hosts, plan.new_config.cluster())?;
@@ -196,7 +196,7 @@ fn fail_on_obstacles(mut obstacles: Vec<String>) -> Result<(), CommandError> {
     if obstacles.is_empty() {
         return Ok(());
     }
-    obstacles.push("nothing was changed. Correct the causes, or choose other hosts with --hosts".to_owned());
+    obstacles.push("nothing was changed. Fix the causes, or choose other hosts with --hosts".to_owned());
     Err(combine_errors(&obstacles))
 }
 

@@ -145,10 +145,10 @@ pub(super) fn move_through_hosts(name: &str, hosts: &[String], final_host: &str)
     for host in others.chain([final_host]) {
         move_to_host(name, host).map_err(|error| add_cause_from_failed_host(name, host, error))?;
     }
-    print(&format!("{name} has passed the trial on {}\n", join_with_and(hosts)));
+    print(&format!("{name} passed the trial on {}\n", join_with_and(hosts)));
     if read_workload(name, final_host).is_some_and(|workload| workload.peer_check.is_none()) {
         print(&format!(
-            "note: no other host has tried to connect to {name}, because it has no check at a virtual IP. A closed firewall port would go unnoticed\n"
+            "note: no other host has tried to connect to {name}, because it has no health check on a virtual IP. A closed firewall port would go unnoticed\n"
         ));
     }
     Ok(())
@@ -213,8 +213,7 @@ pub(super) fn add_cause_from_failed_host(name: &str, host: &str, error: CommandE
     let cause = read_workload(name, host).and_then(|workload| {
         workload.last_failure.or(workload.missing_prerequisite).or(workload.start_warning)
     });
-    let message =
-        format!("{name} has failed the trial on {host}: {}", cause.as_ref().unwrap_or(&error.message));
+    let message = format!("{name} failed the trial on {host}: {}", cause.as_ref().unwrap_or(&error.message));
     CommandError { message, ..error }
 }
 

@@ -67,9 +67,7 @@ pub(super) fn run(options: &Options) -> CommandResult {
         hosts.ask(host, &remote_tasks::prepare_containers(current_config.text(), name)).map_err(|error| {
             error.with_hint_if(
                 true,
-                &format!(
-                    "Nothing was changed. Correct the cause, or run `palisade workload stop {name}` first"
-                ),
+                &format!("Nothing was changed. Fix the cause, or run `palisade workload stop {name}` first"),
             )
         })?;
         print(&format!(
@@ -91,7 +89,7 @@ pub(super) fn run(options: &Options) -> CommandResult {
     outdated_hosts::report_absent_hosts(&hosts);
 
     let Some(host) = standalone_host else {
-        let host = last_host.as_deref().unwrap_or("the host that has run it last");
+        let host = last_host.as_deref().unwrap_or("the host that last ran it");
         print(&format!(
             "workload {name} is removed. To start it without the cluster, run only on {host}:\n{}",
             start_commands(workload)
@@ -102,7 +100,7 @@ pub(super) fn run(options: &Options) -> CommandResult {
     hosts.ask(host, &remote_tasks::return_services(current_config.text(), name, &services)).map_err(
         |error| {
             let hint = format!(
-                "Workload {name} is removed. Correct the cause, and run on {}:\n{}",
+                "Workload {name} is removed. Fix the cause, then run on {}:\n{}",
                 host.name,
                 start_commands(workload)
             );
@@ -149,7 +147,7 @@ fn check_removable(cluster: &Cluster, workload: &Workload) -> Result<(), Command
     }
     if let Some(backup) = cluster.backup_tables().find(|backup| backup.workload == Some(workload.id)) {
         return Err(CommandError::failed(format!(
-            "backup {} saves {name}. Remove that [[backup]] from cluster.toml first. Its repository stays",
+            "backup {} covers {name}. Remove that [[backup]] from cluster.toml first. Its repository will be kept",
             backup.name
         )));
     }

@@ -57,7 +57,7 @@ pub(super) fn run(
     }
     let host = workload.running_host().ok_or_else(|| {
         CommandError::failed(format!(
-            "workload {name} is not known to run. To see why, run `palisade status`"
+            "workload {name} is not known to be running. To see why, run `palisade status`"
         ))
     })?;
 

@@ -36,7 +36,7 @@ pub(super) fn migration_warnings(cluster: &Cluster) -> Vec<String> {
     let mut warnings = Vec::new();
     if std::fs::read_to_string(QEMU_DRIVER_CONFIG).is_ok_and(|config| !has_lock_manager(&config)) {
         warnings.push(format!(
-            "libvirt's lock manager is off on this host. If the connection breaks at the end of a live migration, a guest could run on two hosts. Write lock_manager = \"lockd\" into {QEMU_DRIVER_CONFIG}, then run `systemctl enable --now virtlockd.socket` and `systemctl restart libvirtd`"
+            "libvirt's lock manager is off on this host. If the connection breaks at the end of a live migration, a VM could run on two hosts. Set lock_manager = \"lockd\" in {QEMU_DRIVER_CONFIG}, then run `systemctl enable --now virtlockd.socket` and `systemctl restart libvirtd`"
         ));
     }
 
@@ -69,7 +69,7 @@ fn has_lock_manager(config: &str) -> bool {
 /// Returns a warning if this host cannot make the connections that a migration to `host` needs.
 fn connectivity_warning(host: &str) -> Option<String> {
     let consequence = format!(
-        "guests cannot be migrated live to host `{host}`, so a move there fails unless you add --restart"
+        "VMs cannot be live-migrated to host `{host}`, so a move there fails unless you add --restart"
     );
     let uri = libvirt_uri(host);
     // libvirt sends a guest's memory to the host name that the target reports, which may differ from `host`.
@@ -83,7 +83,7 @@ fn connectivity_warning(host: &str) -> Option<String> {
     };
     let Ok(mut addresses) = (name.as_str(), MIGRATION_PORT).to_socket_addrs() else {
         return Some(format!(
-            "{consequence}: this host cannot resolve `{name}`, the name that libvirt on host `{host}` gives. Add the name to /etc/hosts"
+            "{consequence}: this host cannot resolve `{name}`, the host name that libvirt on `{host}` reports. Add the name to /etc/hosts"
         ));
     };
     let address = addresses.next()?;

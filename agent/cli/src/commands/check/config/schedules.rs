@@ -26,10 +26,10 @@ pub(super) fn describe(cluster: &Cluster) -> String {
 }
 
 fn describe_backup(backup: &Backup) -> String {
-    let mut clauses = vec![format!("saved {}", backup.schedule)];
+    let mut clauses = vec![format!("runs {}", backup.schedule)];
     match &backup.tool {
         BackupTool::PgBackRest { full_every, .. } | BackupTool::VirtNbdBackup { full_every, .. } => {
-            clauses.push(format!("in full {}", Schedule::Every(*full_every)));
+            clauses.push(format!("full backup {}", Schedule::Every(*full_every)));
         }
         BackupTool::Restic { .. } | BackupTool::ResticGuest { .. } | BackupTool::Command(_) => {}
     }
@@ -63,7 +63,7 @@ fn describe_channel(channel: &NotifyChannel) -> String {
         return format!("channel `{}`: pings {} while all is well", channel.name, Schedule::Every(interval));
     }
     let frequency = match channel.repeat_interval {
-        Some(interval) => format!("{} until it is acknowledged or over", Schedule::Every(interval)),
+        Some(interval) => format!("{} until it is acknowledged or resolved", Schedule::Every(interval)),
         None => "once".to_owned(),
     };
     format!("channel `{}`: sends an incident {}", channel.name, frequency)
@@ -85,7 +85,7 @@ fn describe_drills(drills: &DrillSettings) -> Option<String> {
         if *hours == TimeWindow::default() {
             return None;
         }
-        return Some(format!("drills: only by a command, from {hours}"));
+        return Some(format!("drills: manual only, from {hours}"));
     };
     let targets: Vec<&str> = schedule
         .kinds
@@ -98,7 +98,7 @@ fn describe_drills(drills: &DrillSettings) -> Option<String> {
         })
         .collect();
     let announcement = match schedule.announce_before {
-        Some(lead_time) => format!("announced {} before", format_duration_in_words(lead_time)),
+        Some(lead_time) => format!("announced {} in advance", format_duration_in_words(lead_time)),
         None => "not announced".to_owned(),
     };
     Some(format!(
@@ -118,7 +118,7 @@ fn describe_reminders(reminders: &SecretAgeReminders) -> Option<String> {
     if clauses.is_empty() {
         return None;
     }
-    Some(format!("reminders: of {}", join_with_and(&clauses)))
+    Some(format!("reminders: for {}", join_with_and(&clauses)))
 }
 
 /// Formats a duration with an explicit number, such as `90 minutes` or `1 day`. [`format_interval`] omits the

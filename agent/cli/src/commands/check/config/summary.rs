@@ -13,7 +13,7 @@ pub(super) fn summarize(cluster: &Cluster) -> String {
     text.push_str(&format_sites(cluster));
     text.push_str(&format_timing(cluster));
 
-    text.push_str(&format!("\nthis configuration bears {}\n", cluster.outage_tolerance()));
+    text.push_str(&format!("\nthis configuration tolerates {}\n", cluster.outage_tolerance()));
     text.extend(
         cluster
             .recovery_times()
@@ -112,9 +112,9 @@ fn format_timing(cluster: &Cluster) -> String {
 fn protocol_timing_rows(cluster: &Cluster) -> Vec<Vec<String>> {
     let timing = &cluster.timing;
     let grace_meaning = match cluster.on_quorum_loss {
-        OnQuorumLoss::Stop => "how long a host keeps its workloads running after it has lost its quorum",
+        OnQuorumLoss::Stop => "how long a host keeps its workloads running after losing quorum",
         OnQuorumLoss::Keep => {
-            "without effect on a host that has lost its quorum, because `on_quorum_loss` is `keep`"
+            "not used: a host that loses quorum keeps its workloads running (`on_quorum_loss` is `keep`)"
         }
     };
     vec![
@@ -128,12 +128,12 @@ fn protocol_timing_rows(cluster: &Cluster) -> Vec<Vec<String>> {
         timing_row(
             "suspect",
             timing.suspect_after,
-            "a host that has sent no heartbeat for this time is unreachable",
+            "a host that has sent no heartbeat for this long is unreachable",
         ),
         timing_row(
             "fence_delay",
             timing.fence_delay,
-            "how long a lost host that is not off may take to return before it is fenced; six times as long after a time without a quorum",
+            "how long a powered-on host may be unreachable before it is fenced; six times as long after a loss of quorum",
         ),
         timing_row("grace", timing.quorum_loss_grace, grace_meaning),
         timing_row(
@@ -187,26 +187,26 @@ fn watchdog_timing_rows(cluster: &Cluster) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
     if grace.0 > 0 {
         rows.push(timing_row(
-            "watchdog's patience",
+            "watchdog grace",
             grace,
-            "how long a host without a quorum still feeds its watchdog",
+            "how long a host without quorum keeps feeding its watchdog",
         ));
     }
     rows.push(timing_row(
         "watchdog",
         watchdog.timeout,
-        "the watchdog resets a host that has not fed it for this time, for lack of a quorum or of a running agent",
+        "the watchdog resets a host that has not fed it for this long, because it has no quorum or no running agent",
     ));
     if watchdog.runs_while_frozen {
         rows.push(timing_row(
-            "watchdog's bound",
+            "watchdog wait",
             with_grace(watchdog.reset_bound(timing.clock_drift)),
-            "a host that has sent no heartbeat for this time is considered reset, if its watchdog is armed",
+            "a host that has sent no heartbeat for this long is considered reset, if its watchdog is active",
         ));
     }
     if let Some(short_timeout) = watchdog.short_timeout() {
         rows.push(timing_row(
-            "watchdog's short bound",
+            "watchdog wait, tested",
             with_grace(watchdog.short_reset_bound(short_timeout, timing)),
             "the same, for a host on which `palisade check watchdog` has passed",
         ));

@@ -45,7 +45,7 @@ fn a_valid_configuration_is_summarized() {
         "{text}"
     );
     assert!(text.contains("  voter's lease      1011 ms"), "{text}");
-    let (_, after_tolerance) = text.split_once("\nthis configuration bears ").unwrap();
+    let (_, after_tolerance) = text.split_once("\nthis configuration tolerates ").unwrap();
     assert!(text.contains("\n  fence_delay  ") && after_tolerance.contains("\nnote: "), "{text}");
     let capacity = text.lines().find(|line| line.starts_with("capacity ")).unwrap();
     let cells: Vec<&str> = capacity.split("  ").filter(|cell| !cell.is_empty()).map(str::trim).collect();
@@ -193,10 +193,10 @@ fn the_summary_describes_each_schedule() {
     assert_eq!(
         schedules,
         [
-            "  backup `shop`: saved every Monday at 02:00; restore test every 14 days; keeps the last 3 and 30 daily",
-            "  channel `chat`: sends an incident every 15 minutes until it is acknowledged or over",
-            "  drills: a host fails every 90 days, from 02:00 to 04:00 on tue; announced 1 day before",
-            "  reminders: of keys that are older than 365 days",
+            "  backup `shop`: runs every Monday at 02:00; restore test every 14 days; keeps the last 3 and 30 daily",
+            "  channel `chat`: sends an incident every 15 minutes until it is acknowledged or resolved",
+            "  drills: a host fails every 90 days, from 02:00 to 04:00 on tue; announced 1 day in advance",
+            "  reminders: for keys that are older than 365 days",
             "",
         ]
     );

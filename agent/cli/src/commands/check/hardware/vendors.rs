@@ -17,27 +17,27 @@ const VENDORS: [Vendor; 6] = [
     Vendor {
         enterprise_numbers: &[674],
         name: "Dell",
-        advice: "iDRAC has IPMI over LAN switched off by default, so a reset of its settings ends fencing by IPMI",
+        advice: "iDRAC has IPMI over LAN disabled by default, so resetting its settings breaks IPMI fencing",
     },
     Vendor {
         enterprise_numbers: &[11, 47196],
         name: "HP",
-        advice: "iLO 5 and newer have IPMI over LAN switched off by default",
+        advice: "iLO 5 and newer have IPMI over LAN disabled by default",
     },
     Vendor {
         enterprise_numbers: &[19046],
         name: "Lenovo",
-        advice: "XClarity Controller has IPMI over LAN switched off by default, also for each account",
+        advice: "XClarity Controller has IPMI over LAN disabled by default, both globally and for each account",
     },
     Vendor {
         enterprise_numbers: &[10876, 47488],
         name: "Supermicro",
-        advice: "by default, the BMC uses a port of its host if its own port has no link at power-on. Set its LAN interface to `dedicated`. Redfish may need a licence",
+        advice: "by default, the BMC shares a network port with its host if its own port has no link at power-on. Set its LAN interface to `dedicated`. Redfish may need a licence",
     },
     Vendor {
         enterprise_numbers: &[10368],
         name: "Fujitsu",
-        advice: "iRMC S6 has IPMI over LAN switched off by default",
+        advice: "iRMC S6 has IPMI over LAN disabled by default",
     },
     Vendor { enterprise_numbers: &[49871], name: "OpenBMC", advice: "OpenBMC accepts only cipher suite 17" },
 ];
@@ -54,7 +54,7 @@ fn find_vendor(bmc: &BmcDescription) -> Option<&'static Vendor> {
 pub(super) fn describe_model(bmc: &BmcDescription) -> String {
     let vendor = match (bmc.maker.parse::<u32>(), find_vendor(bmc)) {
         (Ok(_), Some(vendor)) => vendor.name.to_owned(),
-        (Ok(number), None) => format!("the maker with the IANA number {number}"),
+        (Ok(number), None) => format!("IANA vendor {number}"),
         (Err(_), _) => bmc.maker.clone(),
     };
     let version = &bmc.firmware;
@@ -70,7 +70,7 @@ pub(super) fn describe_model(bmc: &BmcDescription) -> String {
 /// have.
 pub(super) fn vendor_notes(bmc: &BmcDescription, host: &str) -> impl Iterator<Item = String> {
     let test_instructions = format!(
-        "Palisade has not been tested with a real BMC of this model. To prove that it switches, empty {host} with `palisade host drain {host}`, and run `palisade fence {host}` on another host"
+        "Palisade has not been tested with a real BMC of this model. To test that it can power the host off, run `palisade host drain {host}`, then run `palisade fence {host}` on another host"
     );
     find_vendor(bmc).map(|vendor| vendor.advice.to_owned()).into_iter().chain([test_instructions])
 }
@@ -85,7 +85,7 @@ mod tests {
             ("674", "Dell", 2),
             ("HPE", "HPE", 2),
             ("FUJITSU", "FUJITSU", 2),
-            ("4753", "the maker with", 1),
+            ("4753", "IANA vendor 4753", 1),
             ("", "", 1),
         ] {
             let bmc = BmcDescription { maker: maker.to_owned(), ..BmcDescription::default() };

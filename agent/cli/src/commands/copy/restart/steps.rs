@@ -141,7 +141,7 @@ fn check_is_primary(database: &DatabaseWorkloadStatus, host: &str) -> Result<(),
     if database.primary().is_some_and(|primary| primary.host == host) {
         return Ok(());
     }
-    Err(CommandError::failed(format!("{host} is not the primary any more")))
+    Err(CommandError::failed(format!("{host} is no longer the primary")))
 }
 
 fn check_no_restart_pending(database: &DatabaseWorkloadStatus) -> Result<(), CommandError> {
@@ -168,7 +168,7 @@ fn restart_standby(servers: &DatabaseServers<'_>, host: &str, primary: &str) -> 
         servers.send_order(OrderKind::ReleaseReplica, host)?;
         let released = servers.poll_until(RELEASE_TIMEOUT, |database| {
             if database.replica(host).is_some_and(|replica| replica.is_in_sync) {
-                PollResult::Pending(format!("{primary} still waits for the replica on {host}"))
+                PollResult::Pending(format!("{primary} is still waiting for the replica on {host}"))
             } else {
                 PollResult::Done(())
             }
@@ -189,7 +189,7 @@ fn await_standby(servers: &DatabaseServers<'_>, baseline: &Baseline<'_>) -> Resu
     let mut down_since = None;
     servers.poll_until(STEP_TIMEOUT, |database| {
         let (Some(replica), Some(server)) = (database.replica(host), database.server(host)) else {
-            return PollResult::Pending(format!("{host} does not report its replica"));
+            return PollResult::Pending(format!("{host} is not reporting its replica"));
         };
         if let Some(error) = &server.exit_error {
             if down_since.get_or_insert_with(Instant::now).elapsed() > START_FAILURE_DELAY {
@@ -214,14 +214,16 @@ fn await_standby(servers: &DatabaseServers<'_>, baseline: &Baseline<'_>) -> Resu
             )
         };
         if replica.behind_bytes.is_none() {
-            return pending_because("does not follow the primary");
+            return pending_because("is not following the primary");
         }
         let summary = format!("{host} runs PostgreSQL {} as a standby", server.version);
         match replica.takeover_readiness() {
             TakeoverReadiness::Ready => PollResult::Done(format!("{summary}, and can take over\n")),
             TakeoverReadiness::OutOfSync if !baseline.was_in_sync => PollResult::Done(format!("{summary}\n")),
             TakeoverReadiness::OutOfSync | TakeoverReadiness::Unknown => pending_because("is not in sync"),
-            TakeoverReadiness::Slow(_) => pending_because("has not applied all that it has received"),
+            TakeoverReadiness::Slow(_) => {
+                pending_because("has not replayed all of the WAL that it has received")
+            }
             TakeoverReadiness::WouldFail(reason) => pending_because(&format!("cannot take over: {reason}")),
         }
     })
@@ -239,7 +241,7 @@ fn await_primary(
         let Some((primary, server)) =
             database.primary().and_then(|primary| Some((primary, primary.server.as_ref()?)))
         else {
-            return PollResult::Pending(format!("workload {name} does not run"));
+            return PollResult::Pending(format!("workload {name} is not running"));
         };
         // A server that still reports a replay delay has not finished its promotion.
         let accepts_writes = server.started_at_ms.is_some() && server.replay_delay_ms.is_none();

@@ -159,7 +159,7 @@ fn installation_objections(
         && local.facts.system_identifier.is_none()
     {
         objections.push(format!(
-            "{local_host}: {} has no data of PostgreSQL {version}. Run this command on the host that has the data",
+            "{local_host}: {} contains no PostgreSQL {version} data. Run this command on the host that has the data",
             data_dir.display()
         ));
     }
@@ -178,7 +178,7 @@ fn peer_objections(database: &Database, local: HostDatabase<'_>, peer: HostDatab
 
     if peer.facts.libc != local.facts.libc {
         objections.push(format!(
-            "{peer_host} has {}, and {local_host} has {}. They sort texts differently, so PostgreSQL would not find all rows on {peer_host}. Install the same release of Debian on both",
+            "{peer_host} has {}, and {local_host} has {}. They sort text differently, so PostgreSQL would not find all rows on {peer_host}. Install the same release of Debian on both",
             peer.facts.libc, local.facts.libc
         ));
     }
@@ -188,7 +188,7 @@ fn peer_objections(database: &Database, local: HostDatabase<'_>, peer: HostDatab
         && !peer.facts.is_earlier_replica_of(local.facts);
     if has_unrelated_data {
         objections.push(format!(
-            "{peer_host} has a PostgreSQL cluster {database} with other data. Give it another name on {peer_host}: `pg_renamecluster {version} {} other`",
+            "{peer_host} has a PostgreSQL cluster {database} with different data. Rename it on {peer_host}: `pg_renamecluster {version} {} other`",
             database.name
         ));
     }
@@ -199,7 +199,7 @@ fn peer_objections(database: &Database, local: HostDatabase<'_>, peer: HostDatab
         let is_package_default = !peer.facts.has_user_data && *peer_dir == database.default_data_dir();
         if !is_package_default && peer_dir != local_dir {
             objections.push(format!(
-                "{peer_host} has the data of {database} in {}, and {local_host} in {1}. All hosts need the same `data_directory`. Write {1} on {peer_host} too, which may be a link",
+                "{peer_host} has the data of {database} in {}, and {local_host} in {1}. All hosts need the same `data_directory`. Set it to {1} on {peer_host} too. A symbolic link is fine",
                 peer_dir.display(),
                 local_dir.display()
             ));
@@ -323,7 +323,7 @@ mod tests {
             ),
             (
                 DatabaseFacts { has_user_data: true, ..empty_peer() },
-                "b has a PostgreSQL cluster 15/main with other data",
+                "b has a PostgreSQL cluster 15/main with different data",
             ),
         ] {
             let text = objections_for(&sample_facts(), peer);

@@ -67,14 +67,12 @@ pub(super) fn hand_over_to_agents(
         return Err(error);
     }
 
-    eprintln!("The setup has failed, and everything is put back as it was");
+    eprintln!("The setup failed. Rolling back all changes");
     let outcome = match roll_back(hosts, plan, databases, stage.get()) {
         Ok(()) if databases.local.is_running => {
-            "PostgreSQL runs as before. Correct the cause, then run the same command again".to_owned()
+            "PostgreSQL runs as before. Fix the cause, then run the same command again".to_owned()
         }
-        Ok(()) => {
-            "PostgreSQL is as it was before. Correct the cause, then run the same command again".to_owned()
-        }
+        Ok(()) => "PostgreSQL is as it was before. Fix the cause, then run the same command again".to_owned(),
         Err(rollback_error) => format!("the previous state was NOT restored: {}", rollback_error.message),
     };
     Err(CommandError::failed(format!("{}\npalisade: {outcome}", error.message)))
@@ -120,7 +118,7 @@ fn configure_peers(
         {
             return Err(host_error(facts.config_error.unwrap_or_else(|| {
                 format!(
-                    "with the configuration of {}, PostgreSQL has another `port` or `data_directory` on this host. Remove them from its own files in conf.d",
+                    "with the configuration of {}, PostgreSQL has a different `port` or `data_directory` on this host. Remove them from its own files in conf.d",
                     hosts.local.name
                 )
             })));
@@ -229,7 +227,7 @@ fn check_no_peer_in_sync(plan: &SetupPlan, local_host: &TargetHost) -> Result<()
         .find(|replica| replica.is_in_sync && replica.host != local_host.name);
     match synced_peer {
         Some(replica) => Err(CommandError::failed(format!(
-            "{} already has a complete replica. Correct the cause, then run `palisade workload start {}`",
+            "{} already has a complete replica. Fix the cause, then run `palisade workload start {}`",
             replica.host, plan.workload
         ))),
         None => Ok(()),

@@ -125,7 +125,7 @@ fn choose_database(options: &Options, part: Option<&DatabasePart>) -> Result<Dat
         if let Some(other) = started_by_unit.iter().find(|other| **other != database) {
             let name = &options.workload;
             return Err(CommandError::usage(format!(
-                "{unit} of workload {name} starts PostgreSQL cluster {other}, which would stop for good. Give each cluster a workload of its own, with a unit such as postgresql@{}-{}.service",
+                "{unit} of workload {name} starts PostgreSQL cluster {other}, which would no longer be started. Give each cluster a workload of its own, with a unit such as postgresql@{}-{}.service",
                 other.version, other.name
             )));
         }
@@ -145,7 +145,7 @@ fn check_local_data_is_current(workload: &WorkloadStatus, local_host: &str) -> R
         .is_some_and(|replication| replication.replicas.iter().any(is_established))
     {
         return Err(CommandError::failed(format!(
-            "the data of {name} is replicated already: see `palisade replica list {name}`"
+            "the data of {name} is already replicated: see `palisade replica list {name}`"
         )));
     }
     if let Some(other) = workload.busy_hosts.iter().find(|host| *host != local_host) {
@@ -263,13 +263,13 @@ fn only_local_database() -> Result<Database, CommandError> {
     let databases = list_local_databases()?;
     match databases.as_slice() {
         [] => Err(CommandError::failed(
-            "this host has no PostgreSQL cluster of Debian (`pg_lsclusters` lists none). Run this command on the host that has the data",
+            "this host has no Debian-style PostgreSQL cluster (`pg_lsclusters` lists none). Run this command on the host that has the data",
         )),
         [database] => Ok(database.clone()),
         several => {
             let names: Vec<String> = several.iter().map(Database::to_string).collect();
             let message = format!(
-                "this host has several PostgreSQL clusters. Name one: --cluster {}",
+                "this host has several PostgreSQL clusters. Choose one: --cluster {}",
                 names.join(" or ")
             );
             Err(CommandError::usage(message))
@@ -290,7 +290,7 @@ fn choose_added_host(
         .unwrap_or_default();
     if workload.is_some() && !listed_hosts.iter().any(|host| host == local_host) {
         let message = format!(
-            "`hosts` of workload {} does not contain {local_host}. Run this command on the host that has the data",
+            "the hosts of workload {} do not include {local_host}. Run this command on the host that has the data",
             options.workload
         );
         return Err(CommandError::usage(message));
@@ -307,7 +307,7 @@ fn choose_added_host(
         [only] => Ok(Some((*only).to_owned())),
         [] => Err(CommandError::usage("the cluster has no other host. Add one with `palisade host add`")),
         several => Err(CommandError::usage(format!(
-            "name the host that gets the replica: --with {}",
+            "choose the host for the replica: --with {}",
             several.join(" or ")
         ))),
     }

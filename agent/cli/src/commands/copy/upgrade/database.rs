@@ -4,6 +4,7 @@
 //! as `15/main`. During an upgrade, each host has an old and a new cluster, and cluster.toml selects the one
 //! in use.
 
+use std::io::IsTerminal as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,7 @@ use palisade_os::wait;
 use palisade_postgres::PgCluster;
 use palisade_replication::upgrade::{MajorUpgrade, UpgradeRecord};
 
-use crate::command::{CommandError, print};
+use crate::command::{CommandError, WaitNotice, print};
 use crate::config_change::{edit_or_advise_manual_push, push_with_files};
 use crate::config_files::load_config_with_text;
 use crate::hosts::{HostConnections, TargetHost, from_cluster, require_all_ok};
@@ -52,7 +53,7 @@ impl DatabaseToUpgrade {
             Some(PgCluster { version: part.version, name: part.name.clone() })
         });
         let configured_cluster = configured_cluster
-            .ok_or_else(|| CommandError::usage(format!("workload {name} has no part `postgres`")))?;
+            .ok_or_else(|| CommandError::usage(format!("workload {name} has no `postgres` part")))?;
 
         let hosts = HostConnections::connect_all(from_cluster(cluster)?)?;
         let local_host = hosts.all().iter().find(|host| host.ssh_destination.is_none()).cloned();
@@ -104,7 +105,7 @@ impl DatabaseToUpgrade {
             return Ok(upgrade);
         }
         Err(CommandError::failed(format!(
-            "cluster.toml still names PostgreSQL {}. Run `palisade replica upgrade switch {name}` first",
+            "cluster.toml still selects PostgreSQL {}. Run `palisade replica upgrade switch {name}` first",
             upgrade.old
         )))
     }
@@ -166,7 +167,7 @@ impl DatabaseToUpgrade {
                 Err(CommandError::failed(format!("the last primary was on {host}. Run this command there")))
             }
             None => Err(CommandError::failed(
-                "no host is known as the last primary. Start the workload, and stop it again",
+                "it is unknown which host was the last primary. Start the workload, and stop it again",
             )),
         }
     }
@@ -219,6 +220,7 @@ impl DatabaseToUpgrade {
         let name = &self.workload.name;
         let started_at = Instant::now();
         let mut last_healthy_at = Instant::now();
+        let mut notice = WaitNotice::start();
         loop {
             let (_, replication) = self.read_status()?;
             let Some(replica) = replication.replicas.iter().find(|replica| !is_ready(replica)) else {
@@ -239,6 +241,13 @@ impl DatabaseToUpgrade {
                     "the replica of {name} on {0} is still `{1}`. To see why, run `palisade status` on {0}",
                     replica.host, replica.state
                 )));
+            }
+            // A plan that runs this step would quote standard error as the cause of a later failure.
+            if std::io::stderr().is_terminal() {
+                notice.update(&format!(
+                    "the replica of {name} on {} is still `{}`",
+                    replica.host, replica.state
+                ));
             }
             wait::pause(POLL_INTERVAL);
         }

@@ -33,14 +33,14 @@ impl DatabaseToUpgrade {
         let name = &self.workload.name;
         let old = &self.configured_cluster;
         let resume_hint = format!(
-            "If its upgrade to {old} was broken off, run `palisade replica upgrade convert {name}` or `palisade replica upgrade back {name}`"
+            "If its upgrade to {old} was interrupted, run `palisade replica upgrade convert {name}` or `palisade replica upgrade back {name}`"
         );
         let is_switched = self.switched_upgrade().is_ok() && self.require_stopped().is_ok();
         let replication =
             self.require_running_locally().map_err(|error| error.with_hint_if(is_switched, &resume_hint))?;
         if let Some(replica) = replication.replicas.iter().find(|replica| !self.is_standby_ready(replica)) {
             return Err(CommandError::failed(format!(
-                "the replica on {} lacks data, so there would be only one replica to go back to. See `palisade replica list {name}`",
+                "the replica on {} is not in sync, so a rollback would have only one replica to rely on. See `palisade replica list {name}`",
                 replica.host
             )));
         }
@@ -54,7 +54,7 @@ impl DatabaseToUpgrade {
             .or_else(upgrade::newest_version);
         let version = version.filter(|version| *version > old.version).ok_or_else(|| {
             CommandError::usage(format!(
-                "{name} has PostgreSQL {}, and no newer version is installed or named. Install one on every host of {name}",
+                "{name} has PostgreSQL {}, and no newer version is installed or was given with --to. Install one on every host of {name}",
                 old.version
             ))
         })?;
@@ -97,7 +97,7 @@ impl DatabaseToUpgrade {
         if self.configured_cluster == upgrade.old {
             self.await_replicas(STATUS_UPDATE_TIMEOUT, |replica| !is_usable(replica))?;
         }
-        Ok(format!("cluster.toml names PostgreSQL {} on every host", upgrade.new))
+        Ok(format!("cluster.toml selects PostgreSQL {} on every host", upgrade.new))
     }
 
     /// Copies the data of the last primary into the new cluster with `pg_upgrade`.
@@ -107,9 +107,8 @@ impl DatabaseToUpgrade {
         self.require_stopped_locally()?;
         self.ask_replica_hosts(&remote_tasks::await_database_end(&upgrade.old))?;
         let notes = self.ask_local_host(&remote_tasks::convert_data(&upgrade)).map_err(|error| {
-            let rollback_hint = format!(
-                "The previous data is intact, and `palisade replica upgrade back {name}` returns to it"
-            );
+            let rollback_hint =
+                format!("The old data is intact. To roll back, run `palisade replica upgrade back {name}`");
             CommandError::failed(format!("{rollback_hint}. {}", error.message))
         })?;
         self.await_replicas(STATUS_UPDATE_TIMEOUT, |replica| {
@@ -117,7 +116,7 @@ impl DatabaseToUpgrade {
         })?;
         NewDataGeneration::begin(name, &self.local_host.name, AUDIT_REASON)?.await_stored()?;
         Ok(format!(
-            "PostgreSQL {} has all data of {}{}",
+            "PostgreSQL {} has all the data from {}{}",
             upgrade.new,
             upgrade.old,
             format_appended_notes(notes.as_slice())
@@ -127,11 +126,11 @@ impl DatabaseToUpgrade {
     /// Updates pgBackRest's stanza (its record of the database) to the version that is running now.
     pub(super) fn upgrade_stanza(&self) -> Result<String, CommandError> {
         let name = &self.workload.name;
-        let Some(backup) = self.backup() else { return Ok(format!("{name} has no backup by pgBackRest")) };
+        let Some(backup) = self.backup() else { return Ok(format!("{name} has no pgBackRest backup")) };
         self.require_running_locally()?;
         let local_backup = LocalBackup::new(self.configuration.cluster(), backup, &self.local_host.name);
         local_backup.upgrade_stanzas()?;
-        Ok(format!("the stanza {} takes the WAL of PostgreSQL {}", backup.name, self.configured_cluster))
+        Ok(format!("the stanza {} accepts WAL from PostgreSQL {}", backup.name, self.configured_cluster))
     }
 
     /// Gathers planner statistics, and waits until the standbys have been rebuilt with the new version.
@@ -141,7 +140,7 @@ impl DatabaseToUpgrade {
         self.ask_local_host(&remote_tasks::analyze_data(&upgrade.new))?;
         self.await_replicas(REBUILD_TIMEOUT, |replica| is_usable(replica) && self.is_standby_ready(replica))?;
         Ok(format!(
-            "every replica has PostgreSQL {}. When you no longer need the way back, run {}",
+            "every replica has PostgreSQL {}. When you no longer need to roll back, run {}",
             upgrade.new,
             self.drop_instructions(&upgrade.old)
         ))
@@ -161,7 +160,7 @@ impl DatabaseToUpgrade {
             self.ask_replica_hosts(&remote_tasks::may_have_writes(&upgrade))?.contains(&true);
         if may_have_writes && !accepts_loss {
             return Err(CommandError::failed(format!(
-                "PostgreSQL {new} has been started, and may have writes that {old} lacks. To keep them, start {name} again. To lose them, run `palisade replica upgrade back {name} --accept-loss`"
+                "PostgreSQL {new} has been started, and may have writes that {old} lacks. To keep them, start {name} again. To discard them, run `palisade replica upgrade back {name} --accept-loss`"
             )));
         }
 
@@ -192,7 +191,7 @@ impl DatabaseToUpgrade {
         let mut notes = Vec::new();
         if may_have_writes {
             notes.push(format!(
-                "The lost writes stay in {new}, until you run {}",
+                "The discarded writes remain in {new} until you run {}",
                 self.drop_instructions(new)
             ));
             notes.extend(self.backup().map(|backup| {
@@ -202,7 +201,7 @@ impl DatabaseToUpgrade {
                 )
             }));
         }
-        Ok(format!("cluster.toml names PostgreSQL {old} on every host{}", format_appended_notes(&notes)))
+        Ok(format!("cluster.toml selects PostgreSQL {old} on every host{}", format_appended_notes(&notes)))
     }
 
     /// Removes the clusters that [`Self::prepare`] has created, unless cluster.toml has been switched to
@@ -212,7 +211,10 @@ impl DatabaseToUpgrade {
             return Ok(format!("no upgrade of {} is prepared", self.workload.name));
         };
         if upgrade.new == self.configured_cluster {
-            return Ok(format!("nothing was removed, because cluster.toml names PostgreSQL {}", upgrade.new));
+            return Ok(format!(
+                "nothing was removed, because cluster.toml selects PostgreSQL {}",
+                upgrade.new
+            ));
         }
         self.remove_new_clusters(&upgrade)?;
         Ok(format!("the unused clusters {} were removed", upgrade.new))

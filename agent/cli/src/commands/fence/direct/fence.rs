@@ -160,8 +160,7 @@ impl<'a> DirectFence<'a> {
             device_answers: failures.clone(),
         });
         Err(CommandError::failed(format!(
-            "host `{name}` is NOT proven to be off: {failures}. The host may still be running, so do not start its workloads on other hosts. Make sure \
-             yourself that the host has no power, then run `palisade confirm {name} --checked TEXT`"
+            "host `{name}` is NOT confirmed off: {failures}. The host may still be running, so do not start its workloads on other hosts. Check for yourself that the host has no power, then run `palisade confirm {name} --checked TEXT`"
         )))
     }
 

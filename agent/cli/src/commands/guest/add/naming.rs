@@ -15,13 +15,13 @@ const SUFFIX_MAX: usize = 4;
 pub(super) fn check_chosen_name(name: &str, guest_count: usize) -> Result<(), CommandError> {
     if guest_count > 1 {
         return Err(CommandError::usage(
-            "--name names one workload. Add each guest with a command of its own",
+            "--name only works with a single VM. Add each VM with a separate command",
         ));
     }
     let valid_name = derive_name(name);
     if name != valid_name {
         return Err(CommandError::usage(format!(
-            "`{name}` is not a valid name of a workload. Use at most {NAME_MAX} letters, digits, dots, underscores and hyphens, such as `{valid_name}`"
+            "`{name}` is not a valid workload name. Use at most {NAME_MAX} letters, digits, dots, underscores and hyphens, such as `{valid_name}`"
         )));
     }
     Ok(())

@@ -19,9 +19,8 @@ use crate::guests::processors::ProcessorComparison;
 use crate::hosts::TargetHost;
 
 // The reasons why a guest cannot be migrated live, and so does not get `migrate = true`.
-pub(super) const HOST_DEVICE_REASON: &str = "it has a device of its host, so a move restarts it";
-pub(super) const INCOMPATIBLE_CPU_REASON: &str =
-    "no other host has a processor that fits it, so a move restarts it";
+pub(super) const HOST_DEVICE_REASON: &str = "it uses a passthrough device, so a move restarts it";
+pub(super) const INCOMPATIBLE_CPU_REASON: &str = "no other host has a compatible CPU, so a move restarts it";
 
 /// The definition of a guest in the libvirt of one host.
 type GuestOnHost<'a, 'g> = (&'a TargetHost, &'g DiscoveredGuest);
@@ -98,7 +97,7 @@ impl<'a> SurveyedGuest<'a> {
     fn check_storage(&self) -> Result<(), String> {
         if self.candidate.state_folder.is_none() {
             return Err(
-                "none of its disks is a file. Name a shared directory for its state with --state DIR"
+                "none of its disks is a file. Specify a shared directory for its state with --state DIR"
                     .to_owned(),
             );
         }
@@ -140,7 +139,7 @@ impl<'a> SurveyedGuest<'a> {
         }
         for host in &self.absent_hosts {
             warnings.push(format!(
-                "{host} was not asked. When it is back, `palisade guest list` says whether it can start the guest"
+                "{host} was not checked. When it is back, run `palisade guest list` to see whether it can start the VM"
             ));
         }
         for target in self.migration_targets() {
@@ -230,7 +229,7 @@ impl<'a> GuestAddPlan<'a> {
             let names: Vec<&str> = known_names.iter().map(|name| name.as_str()).collect();
             let name_list = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
             return Err(CommandError::usage(format!(
-                "no host has a guest `{unknown}`. The guests in libvirt: {name_list}"
+                "no host has a VM named `{unknown}`. VMs in libvirt: {name_list}"
             )));
         }
         let protected_uuids: BTreeSet<&String> = discovered
@@ -287,7 +286,7 @@ impl<'a> GuestAddPlan<'a> {
         let is_explicitly_requested = !options.names.is_empty();
         if definitions.is_empty() {
             let note = if is_explicitly_requested {
-                Some(format!("{name} is in cluster.toml already"))
+                Some(format!("{name} is already in cluster.toml"))
             } else {
                 None
             };
@@ -301,7 +300,7 @@ impl<'a> GuestAddPlan<'a> {
                 return Selection::Skip(None);
             }
             if running.is_empty() {
-                return Selection::Skip(Some(format!("{name} does not run, and is left to libvirt")));
+                return Selection::Skip(Some(format!("{name} is not running, and is left to libvirt")));
             }
             if running.iter().all(|(_, guest)| guest.is_marked_unprotected) {
                 return Selection::Skip(Some(format!("{name} is ignored, and is left to libvirt")));
@@ -314,23 +313,23 @@ impl<'a> GuestAddPlan<'a> {
             && !can_use_alias
         {
             return Selection::Reject(format!(
-                "workload {0} protects another guest that was added under this name. Rename this one with `virsh domrename`, or run `palisade guest remove {0}` first",
+                "workload {0} protects another VM that was added under this name. Rename this one with `virsh domrename`, or run `palisade guest remove {0}` first",
                 other.workload
             ));
         }
         match running.as_slice() {
             [] => Selection::Reject(
-                "it does not run. Start it on the host that has its newest definition".to_owned(),
+                "it is not running. Start it on the host that has its newest definition".to_owned(),
             ),
             [(host, guest)] => match definitions.iter().find(|(_, other)| other.uuid != guest.uuid) {
                 Some((other_host, _)) => Selection::Reject(format!(
-                    "{} has another guest of this name. Rename that one with `virsh domrename`",
+                    "{} has a different VM with this name. Rename that one with `virsh domrename`",
                     other_host.name
                 )),
                 None => Selection::Add((host, guest)),
             },
             [(first_host, _), (second_host, _), ..] => Selection::Reject(format!(
-                "a guest of this name runs on {} and on {}. Shut one down, and rename it with `virsh domrename`",
+                "VMs with this name are running on {} and on {}. Shut one down, and rename it with `virsh domrename`",
                 first_host.name, second_host.name
             )),
         }
@@ -376,7 +375,7 @@ impl<'a> GuestAddPlan<'a> {
                         || discovered.iter().any(|(_, other)| other.name == domain)
                 });
                 self.notes.push(format!(
-                    "{name} is called {} from here on, because workload {} protects a guest that was added as {name}. Its name in libvirt stays",
+                    "{name} will be called {} in Palisade, because workload {} protects a VM that was added as {name}. Its name in libvirt does not change",
                     alias, renamed.workload
                 ));
                 self.aliased_guests.insert(alias.clone(), (host, guest.clone()));
@@ -440,7 +439,7 @@ impl<'a> GuestAddPlan<'a> {
             lines.extend(surveyed.warnings().iter().map(|warning| format!("  warning: {warning}")));
         }
         if !self.guests.is_empty() {
-            lines.push("No guest is restarted. Autostart is switched off, because from now on only Palisade starts these guests.".to_owned());
+            lines.push("No VM is restarted. Autostart is disabled, because from now on only Palisade starts these VMs.".to_owned());
             lines.push(format!("cluster.toml changes on every host:\n{}", self.diff.trim_end()));
         }
         lines.extend(
@@ -449,7 +448,7 @@ impl<'a> GuestAddPlan<'a> {
                 .map(|Objection { guest, reason }| format!("{guest} is NOT ADDED: {reason}")),
         );
         if lines.is_empty() {
-            lines.push("no host runs a guest that cluster.toml lacks".to_owned());
+            lines.push("there are no running VMs to add".to_owned());
         }
         lines.join("\n") + "\n"
     }

@@ -77,7 +77,7 @@ pub(super) fn add(
         return Ok(ExitCode::SUCCESS);
     }
     print(
-        "No guest is restarted. The old disks stay until you delete them. Autostart is switched off, and cluster.toml gets a workload for each guest.\n",
+        "No VM is restarted. The old disks are kept until you delete them. Autostart is disabled, and a workload is added to cluster.toml for each VM.\n",
     );
     require_confirmation(options.yes)?;
 
@@ -145,7 +145,7 @@ fn plan_replication<'a>(
     let plan = ReplicationPlan { host, guest, layout: layout?, host_storage, peer_storage, peer_processor };
     if plan.peer_storage.layout.as_ref().is_some_and(|existing| *existing != plan.layout) {
         return Err(CommandError::failed(format!(
-            "{} has another /etc/drbd.d/{name}.res, from an earlier command. Run `drbdadm down {name}` there, and remove the file",
+            "{} has a different /etc/drbd.d/{name}.res, left over from an earlier command. Run `drbdadm down {name}` there, and remove the file",
             peer.name
         )));
     }
@@ -186,7 +186,7 @@ fn choose_peer<'h>(
         // The only other host is down. Looking it up produces the error that says so.
         (None, []) if let [(absent, _)] = hosts.absent_hosts() => replicated::find_host(hosts, absent),
         (Some(_) | None, _) => Err(CommandError::usage(format!(
-            "it runs on {}. Name another host for its replica with --with HOST",
+            "it runs on {}. Choose another host for its replica with --with HOST",
             host.name
         ))),
     }
@@ -232,7 +232,7 @@ impl<'a> ReplicationPlan<'a> {
         let total_bytes: u64 = self.guest.disks.iter().map(|disk| disk.bytes).sum();
         let minutes = total_bytes.div_ceil(GIGABIT_BYTES_PER_MINUTE);
         Ok(format!(
-            "{name} runs on {}. DRBD keeps its disks there and on {}, over TCP port {port}. Copying them takes about {minutes} min at 1 Gbit/s:\n{}{space_report}",
+            "{name} runs on {}. DRBD will replicate its disks to {} over TCP port {port}. Copying them takes about {minutes} min at 1 Gbit/s:\n{}{space_report}",
             self.host.name, peer.host, details
         ))
     }
@@ -270,7 +270,7 @@ impl<'a> ReplicationPlan<'a> {
         let Self { host, layout, .. } = self;
         let name = &layout.name;
         if load_config_with_text()?.cluster().workload_named(name).is_none() {
-            print(&format!("making the volumes of {name}\n"));
+            print(&format!("creating the volumes for {name}\n"));
             // DRBD's resource file is written first, so that a run after an interruption uses the same
             // devices and port.
             replicated::configure_volumes(hosts, layout)?;
@@ -301,7 +301,7 @@ impl<'a> ReplicationPlan<'a> {
         for (disk, (_, destination)) in self.guest.disks.iter().zip(&destinations) {
             if *destination != *disk.source {
                 print(&format!(
-                    "{name} no longer uses {} on {}. Delete it when you no longer want it\n",
+                    "{name} no longer uses {} on {}. Delete it when you no longer need it\n",
                     disk.source, host.name
                 ));
             }
@@ -318,7 +318,7 @@ impl<'a> ReplicationPlan<'a> {
     fn await_replicas_in_sync(&self, hosts: &HostConnections) -> Result<(), CommandError> {
         let name = &self.layout.name;
         let timeout_message = format!(
-            "the disks of {name} are not primary on {0} and complete on both hosts. See `palisade replica list {name}`, and move the workload to {0} if it runs elsewhere",
+            "the disks of {name} are not primary on {0} and in sync on both hosts. Run `palisade replica list {name}`, and move the workload to {0} if it runs elsewhere",
             self.host.name
         );
         let mut origin_error = None;
@@ -338,7 +338,7 @@ impl<'a> ReplicationPlan<'a> {
     /// Waits until the agent on the guest's host reports all parts of the workload as running.
     fn await_takeover_by_agent(&self) -> Result<(), CommandError> {
         let timeout_message =
-            format!("the agent has not taken the guest over. See `palisade status` on {}", self.host.name);
+            format!("the agent has not taken over the VM. Run `palisade status` on {}", self.host.name);
         wait_until(&timeout_message, || {
             let status = agent_socket::status_of_host(Path::new(AGENT_SOCKET), &self.host.name)?;
             let workload = status.workload_named(&self.layout.name);

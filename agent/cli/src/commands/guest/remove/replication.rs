@@ -30,7 +30,7 @@ impl<'a> ReplicatedGuestRemoval<'a> {
     ) -> Result<Self, CommandError> {
         if !folder.is_absolute() || folder.starts_with("/dev") {
             return Err(CommandError::usage(format!(
-                "--to {}: write the whole path of a directory",
+                "--to {}: use the absolute path of a directory",
                 folder.display()
             )));
         }
@@ -47,7 +47,7 @@ impl<'a> ReplicatedGuestRemoval<'a> {
         let files: Vec<String> =
             self.destinations.iter().map(|(_, file)| file.display().to_string()).collect();
         format!(
-            "\nThe disks of {} move to {} on {}. Then the guest is RESTARTED once.",
+            "\nThe disks of {} move to {} on {}. Then the VM is RESTARTED once.",
             self.guest.layout.name,
             files.join(", "),
             self.guest.host.name

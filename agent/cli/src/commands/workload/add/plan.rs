@@ -61,7 +61,7 @@ impl WorkloadAddPlan {
         let name = &options.name;
         if current_config.cluster().workload_named(name).is_some() {
             return Err(CommandError::usage(format!(
-                "{CONFIG_PATH} has a workload {name} already. Choose another name, or edit the workload there and run `palisade push`"
+                "{CONFIG_PATH} already has a workload {name}. Choose another name, or edit the workload there and run `palisade push`"
             )));
         }
 
@@ -223,7 +223,7 @@ fn workload_table(options: &Options, hosts: &[String], containers: &[ContainerPa
 fn reject_address_in_use(address: IpAddr, facts: &FactsByHost<'_>) -> Result<(), CommandError> {
     match facts.iter().find(|(_, host_facts)| host_facts.addresses.iter().any(|(own, _)| address == *own)) {
         Some((host, _)) => Err(CommandError::failed(format!(
-            "{host} has the address {address} already. Choose an unused one, or remove it from the network configuration of {host}"
+            "{host} already has the address {address}. Choose an unused one, or remove it from the network configuration of {host}"
         ))),
         None => Ok(()),
     }

@@ -62,7 +62,7 @@ impl<'a> FailoverTrial<'a> {
             }
         }
         let question = format!(
-            "To test its failover, {name} can run on each host in turn. Each move interrupts its clients. Type yes for this trial: "
+            "To test its failover, {name} can run on each host in turn. Each move interrupts its clients. Type yes to run this trial: "
         );
         if available.len() < 2 || !(options.trial || terminal::ask_for_yes(&question)?) {
             return Ok(None);
@@ -84,7 +84,7 @@ impl<'a> FailoverTrial<'a> {
     ) -> Result<(), CommandError> {
         let Err(error) = self.run_on_each_host() else { return Ok(()) };
         let outcome = match self.undo(plan, previous_config) {
-            Ok(()) => "The configuration and the services are as they were. Correct the cause, and run this command again".to_owned(),
+            Ok(()) => "The configuration and the services are as they were. Fix the cause, then run this command again".to_owned(),
             Err(undo_error) => format!("The previous state could not be restored: {}", undo_error.message),
         };
         Err(CommandError { message: format!("{}\npalisade: {outcome}", error.message), ..error })
@@ -105,7 +105,7 @@ impl<'a> FailoverTrial<'a> {
     fn undo(&self, plan: &WorkloadAddPlan, previous_config: &ConfigWithText) -> Result<(), CommandError> {
         let name = self.name;
         let still_managed_hint = format!(
-            "The cluster keeps {name}. To hand it back, run `palisade workload remove {name}` when all hosts answer"
+            "The cluster still manages {name}. To hand it back, run `palisade workload remove {name}` when all hosts are reachable"
         );
         // Connect again, because a host may have been lost during the trial.
         let hosts = from_cluster(previous_config.cluster())
