@@ -59,9 +59,10 @@ pub(super) const COMMON_COMMANDS: [&str; 13] = [
 ];
 
 /// The second names of commands, each with the name that the help shows instead.
-pub(super) const SYNONYMS: [(&str, &str); 8] = [
+pub(super) const SYNONYMS: [(&str, &str); 9] = [
     ("failover", "workload move"),
     ("switchover", "workload move"),
+    ("workload switchover", "workload move"),
     ("workload home", "failback"),
     ("backup restore", "restore"),
     ("backup prove", "backup test"),

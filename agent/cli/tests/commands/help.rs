@@ -3,11 +3,12 @@
 use std::process::Command;
 
 /// Each entry has a group, a second name in that group, and the command that it stands for.
-const SECOND_NAMES: [(&str, &str, &str); 8] = [
+const SECOND_NAMES: [(&str, &str, &str); 9] = [
     ("", "failover", "workload move"),
     ("", "switchover", "workload move"),
     ("", "copy", "replica"),
     ("", "node", "host"),
+    ("workload", "switchover", "workload move"),
     ("workload", "home", "failback"),
     ("backup", "restore", "restore"),
     ("backup", "prove", "backup test"),

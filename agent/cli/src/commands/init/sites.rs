@@ -138,8 +138,8 @@ mod tests {
             ("north=a,B south=10.2.0.1", Ok("north north south")),
             ("north=a,b,c", Err("two sites, or none")),
             ("north=a,b north=c", Err("two sites, or none")),
-            ("north=a south=c", Err("name b in exactly one")),
-            ("north=a,b south=b,c", Err("name b in exactly one")),
+            ("north=a south=c", Err("b must appear in exactly one")),
+            ("north=a,b south=b,c", Err("b must appear in exactly one")),
             ("north=a,b south=c,d", Err("names d, which is not")),
         ] {
             let site_options: Vec<SiteOption> =

@@ -413,14 +413,14 @@ mod tests {
         };
         for (line, expected) in [
             ("web", "--unit"),
-            ("db --unit nginx", "has a workload db already"),
+            ("db --unit nginx", "already has a workload db"),
             ("web --container wiki", "cannot run on b: neither Docker nor Podman"),
             ("web --unit db", "db.service"),
             ("web --unit nginx --hosts a,d", "`d`"),
             ("web --unit nginx --check 80", "write a URL"),
             ("web --address 10.0.0.50", "prefix length"),
             ("web --address 10.0.0.3/24", "host `c`"),
-            ("web --address 10.1.0.2/24", "b has the address"),
+            ("web --address 10.1.0.2/24", "b already has the address"),
             ("web\"\npriority=1# --unit nginx", "cannot be added"),
         ] {
             let error = plan(line, &facts_of_b).err().unwrap();
