@@ -24,10 +24,13 @@ use crate::this_host::{
 };
 use crate::{bmc_login, draft};
 
-/// Print this host's `[[host]]` and `[[device]]` tables, to copy into cluster.toml.
+/// Print this host's settings, to paste into cluster.toml.
+///
+/// The output has its `[[host]]` and `[[device]]` tables.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Addresses of other hosts: `links` are then the addresses of this host that reach them.
+    /// Addresses of other hosts. If given, `links` lists only the local addresses that are used to reach
+    /// them.
     peers: Vec<IpAddr>,
     /// The host's id, which must be unique in the cluster.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=31))]
@@ -35,7 +38,8 @@ pub(crate) struct Options {
     /// The host's name in the configuration. By default, the host name of this machine.
     #[arg(long)]
     name: Option<String>,
-    /// Also make the account `palisade` in this host's BMC, write its new password to /etc/palisade/bmc-NAME.pass, and test the account.
+    /// Also create and test the account `palisade` in this host's BMC, and save its password in
+    /// /etc/palisade/bmc-NAME.pass.
     #[arg(long)]
     make_login: bool,
 }
@@ -157,14 +161,14 @@ fn format_tables(
     let Some(lan) = lan else {
         text.push_str(
             "\n# No BMC with an IPv4 address was found. If /dev/ipmi0 is missing, run `modprobe -a ipmi_si ipmi_devintf` and try again.\n\
-             # `man 5 palisade.toml` has the settings of a [[device]].\n",
+             # For the settings of a [[device]], see `man 5 palisade.toml`.\n",
         );
         return text;
     };
     let _ = write!(
         text,
         "\n[[device]]\nname = {}\nkind = \"ipmi\"\nfences = {}\naddress = \"{}:{BMC_PORT}\"\n\
-         user = \"palisade\"                    # an account of the BMC with operator privilege\n\
+         user = \"palisade\"                    # a BMC account with operator privilege\n\
          password = {{ file = {} }}\n",
         quote_toml(&format!("bmc-{name}")),
         quote_toml(name),
@@ -174,7 +178,7 @@ fn format_tables(
     match bmc_identity {
         Some(identity) => drop(writeln!(text, "{}", identity.to_toml())),
         None => text.push_str(
-            "guid = \"0000000000000000000000000000000a\"   # an example: `palisade check fences` names the right one\n",
+            "guid = \"0000000000000000000000000000000a\"   # an example: `palisade check fences` prints the right one\n",
         ),
     }
     if bmc_login::best_cipher_suite(&lan.cipher_suites) == 3 {

@@ -20,19 +20,20 @@ use crate::{agent_socket, orders};
 const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Stop all automatic fencing for a while. Use this before work on the network.
+/// Suspend automatic fencing, for example during network work.
 ///
-/// Once all hosts have acknowledged it, they keep their workloads running without a quorum, and their watchdogs are stopped. No workload is
-/// restarted or moved for a failed check or probe. A host that fails meanwhile is fenced afterwards, and its workloads stay down until then.
+/// Once all hosts have acknowledged the command, they keep their workloads running even without quorum, and
+/// their watchdogs are stopped. Failed health checks and probes do not restart or move workloads. If a host
+/// fails in the meantime, its workloads stay down until fencing resumes and the host is fenced.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// How long automatic fencing stays stopped, such as 30min. At most 24h. Automatic fencing then resumes.
+    /// How long to suspend automatic fencing, such as 30min. At most 24h.
     #[arg(long = "for", value_name = "TIME", default_value = "1h")]
     length: String,
     /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     reason: String,
-    /// Do not ask for confirmation if the command takes protection away from workloads.
+    /// Do not ask for confirmation, even if workloads will be left unprotected.
     #[arg(long)]
     yes: bool,
 }
@@ -81,7 +82,7 @@ fn describe_outcome(
         let name = &host.name;
         if !supports_acknowledgement(name) {
             warnings += &format!(
-                "warning: {name} has an earlier release or does not answer, and may still stop its workloads. {DISARM_PENDING_WARNING}\n"
+                "warning: {name} runs an older release or is unreachable, and may still stop its workloads. {DISARM_PENDING_WARNING}\n"
             );
         }
     }
@@ -89,7 +90,7 @@ fn describe_outcome(
         return Ok(warnings);
     }
     Ok(format!(
-        "all hosts have acknowledged it. Work on the network is safe for {}\n",
+        "all hosts have acknowledged. You can safely work on the network for {}\n",
         format_duration(remaining_ms)
     ))
 }
@@ -105,9 +106,11 @@ mod tests {
         let b = || "b".to_owned();
         let hosts = vec![HostStatus { name: b(), state: HostState::Member, ..HostStatus::default() }];
         let mut status = Status { hosts, disarmed_remaining_ms: Some(60_000), ..Status::default() };
-        assert!(describe_outcome(&status, |_| true).unwrap().contains("is safe for 1 min"));
         assert!(
-            describe_outcome(&status, |_| false).unwrap().starts_with("warning: b has an earlier release")
+            describe_outcome(&status, |_| true).unwrap().contains("safely work on the network for 1 min")
+        );
+        assert!(
+            describe_outcome(&status, |_| false).unwrap().starts_with("warning: b runs an older release")
         );
         status.disarm_unacknowledged_by.push(b());
         assert!(describe_outcome(&status, |_| true).unwrap().contains("b is unreachable"));

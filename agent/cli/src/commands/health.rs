@@ -23,16 +23,16 @@ const HEALTHY_PARTS_SHOWN: usize = 6;
 /// The width of the table's first two columns. The readings are wrapped to the rest of the terminal.
 const LABEL_COLUMNS_WIDTH: usize = 26;
 
-/// Show a host by its parts, such as power, cooling, memory and drives.
+/// Show a host's hardware health: power, cooling, memory and drives.
 ///
-/// Each host finds its parts by itself, and checks them regularly.
+/// Each host detects its components automatically, and checks them regularly.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 #[command(after_help = examples!("health b", "health accept b PS2-Status --reason 'one cord'"))]
 pub(crate) struct Options {
     /// The host's name in the configuration. By default, this host.
     host: Option<String>,
-    /// Show each sound part, also of a long list.
+    /// List every healthy component, even if there are many.
     #[arg(long)]
     all: bool,
     /// Print JSON.
@@ -44,12 +44,14 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Accept a known condition of a part, such as a second power cord that is not plugged in. Its alarm ends until the condition gets worse.
+    /// Acknowledge a known problem, such as an unplugged second power cord.
+    ///
+    /// Its alarm is cleared until the problem gets worse.
     #[command(after_help = examples!("health accept b PS2-Status --reason 'one cord'"))]
     Accept {
         /// The host's name in the configuration.
         host: String,
-        /// The part, as its alarm names it. `palisade health` shows it in square brackets.
+        /// The component, as named in its alarm. `palisade health` shows this name in square brackets.
         part: String,
         /// The reason, for the audit log.
         #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
@@ -78,7 +80,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     }
     if usage.parts.is_empty() {
         return Err(CommandError::failed(format!(
-            "{host} has not checked its parts: its agent has just started, or is older than version 0.5"
+            "{host} has not checked its hardware yet: its agent has just started, or is older than version 0.5"
         )));
     }
 
@@ -111,7 +113,7 @@ fn format_parts(usage: &HostUsage, max_healthy_parts: usize, readings_width: usi
         let mut readings = group.notes;
         readings.extend(group.healthy_part_values.into_iter().take(max_healthy_parts));
         if hidden_count > 0 {
-            readings.push(format!("and {hidden_count} more, which --all shows"));
+            readings.push(format!("and {hidden_count} more (use --all to list them)"));
         }
         add_entry(group.group.name(), group.state_label, readings);
     }
@@ -140,7 +142,7 @@ fn describe_evacuation(host: &str) -> Result<String, CommandError> {
     for EvacuationMove { workload, targets } in evacuation::plan_moves(&cluster, &status, &member_parts) {
         lines += &match targets {
             Ok(hosts) => format!(
-                "{workload} is to move to {}. `journalctl -u palisade-job@evacuate` on {host} shows each failed attempt\n",
+                "{workload} will move to {}. To see failed attempts, run `journalctl -u palisade-job@evacuate` on {host}\n",
                 hosts.join(" or ")
             ),
             Err(reason) => format!("{workload} stays on {host}, because {reason}\n"),

@@ -52,13 +52,13 @@ impl Kind {
     }
 }
 
-/// Make a cluster key or a witness key. With `witness`, also write the file that the witness host needs.
+/// Generate a cluster key or a witness key.
 ///
-/// The file for the witness host is written only if the configuration lists the key under `[witness]`. Each later call writes the
-/// file again.
+/// With `witness`, the command also writes the file that the witness needs, provided that the configuration
+/// lists the key under `[witness]`. Run it again to regenerate that file.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The kind of key to make.
+    /// The kind of key to generate.
     #[arg(value_enum, default_value_t = Kind::Cluster)]
     kind: Kind,
     /// The file for the key. An existing file is never overwritten.
@@ -117,7 +117,7 @@ pub(crate) fn keygen(kind: Kind, out: Option<&Path>, config_path: &Path) -> Resu
         None => {}
         Some(Ok(cluster)) => print(&write_witness_file(cluster, path)?),
         Some(Err(reason)) => print(&format!(
-            "\nThe file for the witness's machine was not written: {reason}. Correct the cause, then run `palisade keygen witness`.\n"
+            "\nThe file for the witness's machine was not written: {reason}. Fix the cause, then run `palisade keygen witness`.\n"
         )),
     }
     Ok(())

@@ -13,18 +13,19 @@ use crate::backups::{BackupContext, operator_reason};
 use crate::command::{CommandError, CommandResult, print};
 use crate::terminal;
 
-/// Declare that earlier backups, or another repository at the same place, belong to this cluster.
+/// Claim existing backups, or a replaced repository, for this cluster.
 ///
-/// Palisade deletes only backups that name this cluster. Those of version 0.3, and those from before a rebuild on other machines, stay until
-/// this command has adopted them. The command shows what it has found, and asks before it changes anything.
+/// Palisade only deletes backups that are tagged with this cluster. Backups made by version 0.3, or before
+/// the cluster was rebuilt on other machines, are kept until you adopt them. The command lists what it finds,
+/// and asks for confirmation.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The backup's name in the configuration.
     name: String,
-    /// Adopt only the backup with this id, which may also be one that was made without Palisade. Can be given several times.
+    /// Adopt only the backup with this ID, even if it was made without Palisade. May be repeated.
     #[arg(long, value_name = "ID")]
     snapshot: Vec<String>,
-    /// Adopt the backups of the cluster with this name, after this cluster was renamed.
+    /// Adopt the backups that were made under this cluster name. Use this after renaming the cluster.
     #[arg(long, value_name = "NAME", conflicts_with = "snapshot")]
     cluster: Option<String>,
     /// The reason, for the audit log.
@@ -55,13 +56,13 @@ pub(crate) fn run(Options { name, snapshot, cluster, reason, yes }: &Options) ->
         print(&describe_adoption(adoption));
     }
     if !adoptions.is_empty() {
-        print("Go on only if no other cluster has made these backups, or still uses them.\n");
+        print("Continue only if no other cluster made these backups or still uses them.\n");
         if !yes && !terminal::ask_for_yes("Type yes to continue: ")? {
             return Err(CommandError::failed("nothing was adopted, because you did not answer yes"));
         }
     } else if errors.is_empty() {
         print(&format!(
-            "there is nothing to adopt. `palisade backup list {name}` shows whose each backup is\n"
+            "there is nothing to adopt. To see who owns each backup, run `palisade backup list {name}`\n"
         ));
     }
 
@@ -78,11 +79,11 @@ fn describe_adoption(adoption: &BackupAdoption<'_>) -> String {
     let BackupAdoption { is_new_repository, snapshots, outdated_count, .. } = adoption;
     let mut text = format!("{}:\n", adoption.repository_location());
     if *is_new_repository {
-        text += "  This repository is not one that was here before. Backups will go to it too.\n";
+        text += "  This is a different repository from the one that was here before. Backups will be written to it too.\n";
     }
     if let (Some(first), Some(last)) = (snapshots.first(), snapshots.last()) {
         text += &format!(
-            "  Backups to adopt: {}, from {} to {}\n  Backups that `keep` deletes after the next one: at least {outdated_count}\n",
+            "  Backups to adopt: {}, from {} to {}\n  Backups that will expire after the next backup: at least {outdated_count}\n",
             snapshots.len(),
             time::format_utc(first.time),
             time::format_utc(last.time)

@@ -16,16 +16,18 @@ use crate::backups::selection::BackupSelection;
 use crate::backups::{BackupContext, operator_reason, to_reason_line};
 use crate::command::{CommandError, CommandResult, io_error, print};
 
-/// List or fetch files inside the backup of a virtual machine, without restoring its disks. This needs the package guestfish.
+/// List or extract files from the backup of a VM, without restoring its disks.
+///
+/// Requires the guestfish package.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("backup files erp /etc", "backup files erp /etc/fstab --at yesterday --as /root/restored"))]
 pub(crate) struct Options {
-    /// The backup's name in the configuration, or that of a guest.
+    /// The backup's name in the configuration, or the name of a VM.
     name: String,
-    /// A file or directory of the guest.
+    /// A file or directory inside the VM.
     #[arg(default_value = "/", value_parser = parse_absolute_path)]
     path: String,
-    /// Copy it into a new directory below this one, instead of listing it.
+    /// Extract the path into a new subdirectory of DIR, instead of listing it.
     #[arg(long = "as", value_name = "DIR")]
     folder: Option<PathBuf>,
     /// Open only this file system, such as /dev/sdb1 for the first partition of the second disk, or /dev/GROUP/VOLUME.
@@ -38,7 +40,7 @@ pub(crate) struct Options {
 fn parse_absolute_path(path: &str) -> Result<String, String> {
     if !path.starts_with('/') || path.split('/').any(|component| component == "..") {
         return Err(
-            "write an absolute path without `..`, such as /etc/fstab, or /Users for C:\\Users".to_owned()
+            "use an absolute path without `..`, such as /etc/fstab, or /Users for C:\\Users".to_owned()
         );
     }
     Ok(PathBuf::from(path).components().collect::<PathBuf>().display().to_string())
@@ -47,7 +49,7 @@ fn parse_absolute_path(path: &str) -> Result<String, String> {
 pub(crate) fn run(options: &Options) -> CommandResult {
     let backup = BackupContext::load()?.find_stored(&options.name)?;
     let Some(job) = JobRun::begin(RESTORE_JOB)? else {
-        return Err(CommandError::failed("another restore is under way on this host"));
+        return Err(CommandError::failed("another restore is in progress on this host"));
     };
     for warning in job.clean_up_interrupted()? {
         eprintln!("warning: {warning}");
@@ -80,7 +82,7 @@ fn list_or_fetch(options: &Options, backup: &LocalBackup, job: &JobRun<'_>) -> R
     let fetched_path = files
         .fetch(path, &folder)
         .map_err(|error| CommandError::failed(format!("nothing was restored: {error}")))?;
-    print(&format!("the copy of {path} is {}\n", fetched_path.display()));
+    print(&format!("{path} was restored to {}\n", fetched_path.display()));
 
     let audit_record = format!(
         "{} was fetched from the backup {name} of {time}, {}",

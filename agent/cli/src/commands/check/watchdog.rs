@@ -15,16 +15,18 @@ use crate::command::{CommandError, CommandResult, print};
 use crate::config_files::{CONFIG_PATH, ConfigFileArgument, load_config_without_fallback};
 use crate::host_watchdog::trial::{last_test, run_reset_test, store_test_record};
 
-/// Let the hardware watchdog reset this host, to prove that the watchdog works. The command asks first, and the agent must be stopped.
+/// Test this host's hardware watchdog by letting it reset the host.
 ///
-/// After the reset, run the command again to see the result. If the test has passed, the agent uses the short `device_timeout` on this
-/// host, so that its workloads recover sooner after a power failure. If it has failed, the agent does not arm the watchdog.
-/// `palisade watchdog setup` runs this test on all hosts in turn.
+/// The agent must be stopped, and the command asks for confirmation. After the reset, run the command again
+/// to see the result. If the test passes, the agent uses the short `device_timeout` on this host, so that its
+/// workloads recover sooner after a power failure. If it fails, the agent does not enable the watchdog.
+///
+/// To test all hosts in turn, run `palisade watchdog setup` instead.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
     checked: ConfigFileArgument,
-    /// Skip the confirmation.
+    /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
 }
@@ -56,14 +58,13 @@ fn describe_test_result(test: &WatchdogTrial) -> Result<String, CommandError> {
     let timeout = seconds_with_tenths(test.timeout_ms);
     match test.reset_timing(test.margin_ms) {
         ResetTiming::InTime => Ok(format!(
-            "{device} works: it reset this host {elapsed} after its last feed, with a time-out of {timeout}"
+            "{device} works: it reset this host {elapsed} after it was last fed, with a timeout of {timeout}"
         )),
         ResetTiming::Early => Err(CommandError::failed(format!(
-            "the test of {device} ended after {elapsed}, before the time-out of {timeout}, and proves nothing. Run the same command again"
+            "the test of {device} ended after {elapsed}, before the timeout of {timeout}, so it is inconclusive. Run the same command again"
         ))),
         ResetTiming::NeedsMarginSecs(margin) => Err(CommandError::failed(format!(
-            "{device} reset this host {elapsed} after its last feed. That is later than its time-out of {timeout} and the `margin` allow. \
-             Write `margin = \"{margin}s\"` under [watchdog], and run `palisade push`. Until then, the agent does not arm this watchdog"
+            "{device} reset this host {elapsed} after it was last fed, which exceeds its timeout of {timeout} plus the margin. The agent will not enable this watchdog until you set `margin = \"{margin}s\"` under [watchdog] and run `palisade push`"
         ))),
     }
 }
@@ -90,7 +91,10 @@ mod tests {
         let late = describe_test_result(&test_with_reset_after(14_300)).unwrap_err();
         assert!(late.exit_status == 1 && late.message.contains("`margin = \"14s\"`"), "{late:?}");
         assert!(
-            describe_test_result(&test_with_reset_after(400)).unwrap_err().message.contains("proves nothing")
+            describe_test_result(&test_with_reset_after(400))
+                .unwrap_err()
+                .message
+                .contains("is inconclusive")
         );
     }
 }

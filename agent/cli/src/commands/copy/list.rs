@@ -12,7 +12,7 @@ use crate::agent_socket;
 use crate::command::{CommandError, CommandResult, print};
 use crate::status_report::replicas::{format_replicas, merge_peer_status};
 
-/// Show each replica: its role, whether it is in sync, its lag, and what it is doing. This host asks the other hosts.
+/// List the replicas on all hosts, with their role, sync state, lag and activity.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Show only this workload.
@@ -50,7 +50,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         });
         serde_json::to_string(&entries.collect::<Vec<_>>()).map_err(CommandError::invalid_response)?
     } else if status.workloads.is_empty() {
-        "no workload's data is replicated. `palisade replica setup` gives a PostgreSQL database a replica"
+        "no workload has replicated data. To replicate a PostgreSQL database, run `palisade replica setup`"
             .to_owned()
     } else {
         format_replicas(&status).trim_end().to_owned()

@@ -10,10 +10,10 @@ use palisade_client::status::ReplicaStatus;
 use super::servers::DatabaseServers;
 use crate::command::{CommandError, CommandResult, print};
 
-/// Have PostgreSQL read its configuration files on every host with a replica.
+/// Reload PostgreSQL's configuration on every host that has a replica.
 ///
-/// The command reports errors in the files, and the settings that need `palisade replica restart`. Exit status 0: every server has read its
-/// files, and they have no errors.
+/// The command reports errors in the configuration files, and any settings that need `palisade replica
+/// restart`. It exits with 0 if every server has reloaded its files without errors.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The workload's name in the configuration.
@@ -32,7 +32,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         let host = &replica.host;
         let errors = reload_replica(&servers, replica);
         if errors.is_empty() {
-            print(&format!("PostgreSQL on {host} has read its configuration files\n"));
+            print(&format!("PostgreSQL on {host} has reloaded its configuration\n"));
         }
         error_lines.extend(errors.iter().map(|error| format!("\n  {host}: {error}")));
     }
@@ -49,7 +49,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
 
     if !error_lines.is_empty() {
         return Err(CommandError::failed(format!(
-            "the reload of {name} is not complete. Repair these causes, and repeat the command:{}",
+            "the reload of {name} is incomplete. Fix these errors, then run the command again:{}",
             error_lines.concat()
         )));
     }

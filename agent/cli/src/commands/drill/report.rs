@@ -22,16 +22,17 @@ use crate::{agent_socket, certificates, drills};
 pub(crate) struct Options {
     /// The number of a drill. By default, all drills are listed.
     number: Option<u32>,
-    /// Only the drills of this last time, such as 90d.
+    /// List only the drills within this period, such as 90d.
     #[arg(long, value_name = "TIME", conflicts_with = "number")]
     since: Option<String>,
     /// Print JSON.
     #[arg(long, conflicts_with_all = ["html", "certificate"])]
     json: bool,
-    /// Write the reports into this file, as a page to print.
+    /// Write the reports to this file as a printable page.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
-    /// Write this host's audit records of the drill into this file, which `palisade audit verify` checks on any machine.
+    /// Export this host's audit records of the drill to this file. You can check it on any machine with
+    /// `palisade audit verify`.
     #[arg(long, value_name = "FILE", requires = "number")]
     certificate: Option<PathBuf>,
 }
@@ -47,7 +48,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         && drills.is_empty()
     {
         return Err(CommandError::usage(format!(
-            "there is no drill {number}. `palisade drill report` lists the drills"
+            "there is no drill {number}. To list the drills, run `palisade drill report`"
         )));
     }
 
@@ -110,7 +111,7 @@ fn write_html_report(path: &Path, cluster_name: &str, drills: &[Drill]) -> Resul
 
 fn format_drill_list(drills: &[Drill]) -> String {
     if drills.is_empty() {
-        return "there was no drill. `palisade drill host HOST --dry-run` shows what one would do\n"
+        return "No drills have run yet. To preview one, run `palisade drill host HOST --dry-run`\n"
             .to_owned();
     }
     let row = |drill: &Drill| {
@@ -122,6 +123,6 @@ fn format_drill_list(drills: &[Drill]) -> String {
             drill.describe_result(),
         ]
     };
-    let header = ["DRILL", "BEGAN", "VERDICT", "FAULT", "RESULT"].map(str::to_owned).to_vec();
+    let header = ["DRILL", "STARTED", "VERDICT", "FAULT", "RESULT"].map(str::to_owned).to_vec();
     format_table(&[header].into_iter().chain(drills.iter().map(row)).collect::<Vec<_>>())
 }

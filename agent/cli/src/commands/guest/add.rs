@@ -30,7 +30,7 @@ use palisade_guests::adoption::{AdoptionCandidate, HostFitness};
 use palisade_os::wait;
 use plan::{GuestAddPlan, Objection, SurveyedGuest};
 
-use crate::command::{CommandError, CommandResult, print};
+use crate::command::{CommandError, CommandResult, WaitNotice, print};
 use crate::config_change::{load_config_to_push, push_without_asking};
 use crate::guests::processors::ProcessorComparison;
 use crate::guests::{configured_guests, replicated};
@@ -42,39 +42,41 @@ use crate::{agent_socket, remote_tasks};
 const PROTECTION_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Protect running guests, without a restart.
+/// Protect running VMs, without restarting them.
 ///
-/// The command looks at all hosts, says what it will change and what stands against it, and asks. It then saves the state of each guest beside
-/// its disks, switches its autostart off, and adds a workload to cluster.toml on every host. For a guest that has `xml` in cluster.toml, it
-/// removes that setting.
+/// The command checks all hosts, shows what it will change and any obstacles, and asks for confirmation. It
+/// then saves each VM's state next to its disks, disables its autostart, and adds a workload to cluster.toml
+/// on every host. If a VM has `xml` in cluster.toml, that setting is removed.
 ///
-/// With --copy, it first moves the disks of the running guest to volumes that DRBD keeps on two hosts. The old disks stay. The command can be
-/// interrupted at any moment, and goes on when it is run again.
+/// With --copy, the disks of the running VM are first moved to volumes that DRBD replicates between two
+/// hosts. The old disks are kept. If the command is interrupted at any point, run it again to continue.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("guest add --all", "guest add erp --copy --with b"))]
 pub(crate) struct Options {
-    /// The names of the guests, as `virsh list` shows them on any host.
+    /// The names of the VMs, as shown by `virsh list` on any host.
     #[arg(required_unless_present = "all", conflicts_with = "all", value_name = "NAME")]
     names: Vec<String>,
-    /// Add all running guests of all hosts that are not protected yet, except those that `guest ignore` has marked.
+    /// Add every running VM that is not protected yet, except those marked with `palisade guest ignore`.
     #[arg(long)]
     all: bool,
-    /// The name of the workload, if you add one guest. By default, it follows from the name of the guest.
+    /// The name of the workload, if you add a single VM. Defaults to a name derived from the VM's.
     #[arg(long, value_name = "WORKLOAD", conflicts_with = "all")]
     name: Option<String>,
-    /// A directory that all hosts share, for the state of the guests. A guest needs it if none of its disks is a file.
+    /// A shared directory for the VMs' saved state. Required if none of a VM's disks is a file.
     #[arg(long, value_name = "DIR")]
     state: Option<String>,
-    /// Vouch that this path is the same disk on all hosts. A disk without a WWID or a UUID needs it. Also for a guest that is protected already.
+    /// Declare that this path is the same disk on all hosts. Required for a disk without a WWID or UUID. Also
+    /// works for a VM that is already protected.
     #[arg(long, value_name = "PATH", conflicts_with_all = ["copy", "all"])]
     same_disk: Vec<PathBuf>,
-    /// The disks are local: replicate them to a second host.
+    /// Replicate the VM's local disks to a second host.
     #[arg(long, conflicts_with = "state")]
     copy: bool,
-    /// The host for the replica. A cluster with more than two hosts needs it.
+    /// The host for the replica. Required if the cluster has more than two hosts.
     #[arg(long, value_name = "HOST", requires = "copy")]
     with: Option<String>,
-    /// The volume group of LVM for the disks, on both hosts. By default, each host takes the one with the most room.
+    /// The LVM volume group for the disks, on both hosts. By default, each host uses the one with the most
+    /// free space.
     #[arg(long, value_name = "NAME", requires = "copy")]
     volume_group: Option<String>,
     /// Do not ask for confirmation.
@@ -94,9 +96,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     if let Some(folder) = &options.state
         && !folder.starts_with('/')
     {
-        return Err(CommandError::usage(format!(
-            "--state {folder}: write the whole path, which begins with a slash"
-        )));
+        return Err(CommandError::usage(format!("--state {folder}: use an absolute path")));
     }
     if let Some(name) = &options.name {
         naming::check_chosen_name(name, options.names.len())?;
@@ -176,7 +176,7 @@ fn finish_interrupted_push(
         return Ok(());
     };
     print(&format!(
-        "{} is in cluster.toml, but the agent does not use that file yet. The file is copied to every host first.\n",
+        "{} is in cluster.toml, but the agent does not use that file yet. The file will be copied to every host first.\n",
         guest.domain
     ));
     require_confirmation(options.yes)?;
@@ -200,12 +200,10 @@ fn apply_same_disk_to_protected_guests(
         let Some(running_host) = status.workload_named(name).and_then(|workload| workload.running_host())
         else {
             return Err(CommandError::failed(format!(
-                "{name} does not run. Start it, or run `palisade guest define {name}` on the host that has its disks"
+                "{name} is not running. Start it, or run `palisade guest define {name}` on the host that has its disks"
             )));
         };
-        print(&format!(
-            "The other hosts will start {name} from the disks that they have under these paths.\n"
-        ));
+        print(&format!("The other hosts will start {name} from their own devices at these paths.\n"));
         require_confirmation(options.yes)?;
         hosts.ask(
             replicated::find_host(hosts, running_host)?,
@@ -360,7 +358,7 @@ fn undo_adoption(hosts: &HostConnections, plan: &GuestAddPlan<'_>) {
     for host in hosts.all() {
         if let Err(error) = hosts.ask(host, &remote_tasks::hand_guests_back(&host.name, &new_guests)) {
             eprintln!(
-                "warning: {}. Check the autostart of the guests there with `virsh list --all --autostart`",
+                "warning: {}. Check the autostart of the VMs there with `virsh list --all --autostart`",
                 error.message
             );
         }
@@ -377,8 +375,12 @@ fn await_protection(guests: &[AddedGuest<'_>]) -> Result<(), CommandError> {
     };
     let all_protected = |status: &Status| guests.iter().all(|guest| is_protected(status, guest));
     let read_status = || agent_socket::status(Path::new(AGENT_SOCKET));
+    let mut notice = WaitNotice::start();
     wait::until_true(PROTECTION_TIMEOUT, POLL_INTERVAL, || {
-        read_status().is_ok_and(|status| all_protected(&status))
+        let Ok(status) = read_status() else { return false };
+        let Some(guest) = guests.iter().find(|guest| !is_protected(&status, guest)) else { return true };
+        notice.update(&format!("the agents do not report {} as protected yet", guest.workload));
+        false
     });
 
     let status = read_status()?;
@@ -392,13 +394,13 @@ fn await_protection(guests: &[AddedGuest<'_>]) -> Result<(), CommandError> {
             Some(host) => {
                 format!("{name} runs on {host}, and can also run on {}\n", failover_hosts.join(", "))
             }
-            None => format!("no agent reports that {name} runs\n"),
+            None => format!("no agent reports {name} as running\n"),
         };
         print(&line);
     }
     if !all_protected(&status) {
         return Err(CommandError::failed(
-            "the guests were added, but not all are protected. To see the cause, run `palisade guest list`",
+            "the VMs were added, but not all are protected. To see the cause, run `palisade guest list`",
         ));
     }
     Ok(())
@@ -414,7 +416,7 @@ fn check_none_left_out(objections: &[Objection]) -> CommandResult {
         .map(|Objection { guest, reason }| format!("{guest} is NOT PROTECTED: {reason}"))
         .collect();
     Err(CommandError::failed(format!(
-        "{}. To leave a guest unprotected on purpose, run `palisade guest ignore NAME`",
+        "{}. To leave a VM unprotected on purpose, run `palisade guest ignore NAME`",
         reasons.join(". ")
     )))
 }

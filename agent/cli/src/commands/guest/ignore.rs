@@ -16,14 +16,14 @@ use crate::config_files::{CONFIG_PATH, load_config};
 use crate::hosts::{HostConnections, TargetHost, from_cluster};
 use crate::remote_tasks;
 
-/// Mark guests as meant to be unprotected.
+/// Mark VMs as deliberately unprotected.
 ///
-/// An ignored guest does not speak against a reboot, an update or a drill of its host, and `guest add --all` leaves it out. The mark is in the
-/// guest's metadata in libvirt. A clone of the guest is not marked.
+/// An ignored VM does not block a reboot, an update or a drill of its host, and `palisade guest add --all`
+/// skips it. The mark is stored in the VM's libvirt metadata, and does not apply to clones.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("guest ignore test", "guest ignore test --undo"))]
 pub(crate) struct Options {
-    /// The names of the guests, as `virsh list` shows them on any host.
+    /// The names of the VMs, as shown by `virsh list` on any host.
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
     /// Remove the mark.
@@ -63,7 +63,7 @@ pub(crate) fn run(Options { names, undo }: &Options) -> CommandResult {
         } else {
             "is no longer ignored"
         };
-        print(&format!("guest {name} on {} {outcome}\n", host.name));
+        print(&format!("VM {name} on {} {outcome}\n", host.name));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -89,11 +89,11 @@ fn hosts_with_unprotected_guest<'a>(
         Ok(matching_hosts)
     } else if has_protected_guest {
         Err(CommandError::failed(format!(
-            "guest {name} is protected. Hand it back to libvirt with `palisade guest remove` first"
+            "VM {name} is protected. Hand it back to libvirt with `palisade guest remove` first"
         )))
     } else {
         Err(CommandError::usage(format!(
-            "no host has a guest `{name}`. `palisade guest list` shows the guests that run"
+            "no host has a VM named `{name}`. To list the running VMs, run `palisade guest list`"
         )))
     }
 }

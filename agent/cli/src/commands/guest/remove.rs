@@ -29,20 +29,21 @@ use crate::{agent_socket, guests, orders, remote_tasks};
 
 const AUDIT_REASON: &str = "palisade guest remove";
 
-/// Hand guests back to libvirt, without a restart.
+/// Stop protecting VMs, and hand them back to libvirt without a restart.
 ///
-/// A guest stays defined on the host that runs it, or has run it last. If libvirt started it at boot before `palisade guest add`, it does so
-/// again. No disk is deleted.
+/// A VM stays defined on the host that runs it, or last ran it. If it had autostart before `palisade guest
+/// add`, autostart is enabled again. No disk is deleted.
 ///
-/// A guest that was deleted with its disks is removed from the libvirt of every host.
+/// If a VM and its disks were deleted, its definition is removed from libvirt on every host.
 ///
-/// The disks of a guest that was added with --copy are moved to image files on its host first, and such a guest is restarted once.
+/// A VM that was added with --copy is the exception: its disks are first moved to image files on its host,
+/// and it is restarted once.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The names of the guests.
+    /// The names of the VMs.
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
-    /// The directory for the image files of a guest that was added with --copy.
+    /// The directory for the image files of a VM that was added with --copy.
     #[arg(long, value_name = "DIR", default_value = "/var/lib/libvirt/images")]
     to: PathBuf,
     /// Do not ask for confirmation.
@@ -70,7 +71,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     check_definitions_are_reachable(&hosts, &existing_guests, &definitions)?;
     for DeletedGuest { guest, .. } in &deleted_guests {
         print(&format!(
-            "No host has the disks of guest {} any more, so no host keeps its definition.\n",
+            "The disks of VM {} no longer exist on any host, so its definition will be removed everywhere.\n",
             guest.domain
         ));
     }
@@ -82,9 +83,9 @@ pub(crate) fn run(options: &Options) -> CommandResult {
 
     let restarts: String = drbd_removals.iter().map(ReplicatedGuestRemoval::describe).collect();
     print(&format!(
-        "No host starts {} any more when a host is lost, and no backup is made. {}\ncluster.toml changes on every host:\n{diff}",
+        "{} will no longer fail over or be backed up. {}\ncluster.toml changes on every host:\n{diff}",
         options.names.join(", "),
-        if restarts.is_empty() { "No guest is restarted." } else { &restarts }
+        if restarts.is_empty() { "No VM is restarted." } else { &restarts }
     ));
     require_confirmation(options.yes)?;
 
@@ -102,7 +103,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         for host in hosts.all() {
             hosts.ask(host, &remote_tasks::discard_guest(deleted))?;
         }
-        print(&format!("guest {} is removed\n", deleted.guest.domain));
+        print(&format!("VM {} was removed\n", deleted.guest.domain));
     }
     let handed_back = hand_back_to_libvirt(&hosts, &existing_guests, &definitions)?;
     for removal in &drbd_removals {
@@ -112,7 +113,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     match existing_guests.iter().find(|guest| !handed_back.contains(&guest.domain)) {
         None => Ok(ExitCode::SUCCESS),
         Some(guest) => Err(CommandError::failed(format!(
-            "guest {} was removed from the cluster, but no host has its newest definition in libvirt. Its saved state was not deleted: /usr/share/doc/palisade/manual/reference/virtual-machines.md#where-the-state-is",
+            "VM {} was removed from the cluster, but no host has its newest definition in libvirt. Its saved state was not deleted: /usr/share/doc/palisade/manual/reference/virtual-machines.md#where-the-state-is",
             guest.domain
         ))),
     }
@@ -148,7 +149,7 @@ fn check_removable(cluster: &Cluster, guest: &GuestSpec, name: &str) -> Result<(
     let workload = &guest.workload;
     if guest.xml.is_some() {
         return Err(CommandError::failed(format!(
-            "guest {name} starts from a file, so libvirt has no lasting definition of it. Run `palisade guest add {}` first",
+            "VM {name} starts from a file, so libvirt has no persistent definition of it. Run `palisade guest add {}` first",
             guest.domain
         )));
     }
@@ -158,13 +159,13 @@ fn check_removable(cluster: &Cluster, guest: &GuestSpec, name: &str) -> Result<(
     };
     if !cluster.workload_named(workload).is_some_and(has_no_other_parts) {
         return Err(CommandError::failed(format!(
-            "workload {workload} has other parts besides guest {name}. Remove them from cluster.toml first, and run `palisade push`"
+            "workload {workload} has other parts besides VM {name}. Remove them from cluster.toml first, and run `palisade push`"
         )));
     }
     let workload_id = cluster.workload_named(workload).map(|workload| workload.id);
     if let Some(backup) = cluster.backup_tables().find(|backup| backup.workload == workload_id) {
         return Err(CommandError::failed(format!(
-            "backup {} saves guest {name}. Remove that [[backup]] from cluster.toml first. Its repository stays",
+            "backup {} covers VM {name}. Remove that [[backup]] from cluster.toml first. Its repository will be kept",
             backup.name
         )));
     }
@@ -183,7 +184,7 @@ fn check_no_live_restore(workload: &str) -> Result<(), CommandError> {
     let restores = running_restores::in_cluster(&status);
     match restores.iter().find(|restore| restore.is_live && restore.workload.as_deref() == Some(workload)) {
         Some(restore) => Err(CommandError::failed(format!(
-            "the {} has not ended. Wait for it. If the guest was deleted, delete {} on that host",
+            "the {} is still in progress. Wait for it to finish. If the VM was deleted, delete {} on that host",
             restore.title(),
             live_restore::record_path(&restore.backup).display()
         ))),
@@ -219,7 +220,7 @@ fn check_definitions_are_reachable(
     }
     match guests.iter().find(|guest| find_definition(definitions, guest).is_none()) {
         Some(guest) => Err(CommandError::failed(format!(
-            "only a host that is away has guest {0} in libvirt. Run `palisade guest define {0}` first",
+            "VM {0} is only defined on an unreachable host. Run `palisade guest define {0}` first",
             guest.workload
         ))),
         None => Ok(()),
@@ -263,7 +264,7 @@ fn hand_back_to_libvirt(
             let state = if *is_active { "runs" } else { "is shut off" };
             let autostart = if *has_autostart { "on" } else { "off" };
             print(&format!(
-                "guest {name} {state} on {}, and belongs to libvirt there. Its autostart is {autostart}\n",
+                "VM {name} {state} on {}, and is managed by libvirt again. Its autostart is {autostart}\n",
                 host.name
             ));
             handed_back.push(guest.domain.clone());

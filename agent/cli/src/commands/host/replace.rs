@@ -28,23 +28,26 @@ use crate::hosts::root_keys::{self, KeyRevocation};
 use crate::hosts::{ConnectionPurpose, HostConnections, TargetHost, combine_errors, from_cluster};
 use crate::{membership, orders, remote_tasks};
 
-/// Take a host back whose mainboard, disk or BMC was exchanged, or a new machine with the name and the addresses of an old one.
+/// Bring a host back after replacing its mainboard, disk or BMC, or the whole machine.
 ///
-/// Run this command as root on another host of the cluster. The command writes the new identity of the machine and of its BMC into
-/// cluster.toml, copies the file and the keys to every host, and starts the agent. It makes the volumes of replicated guests that the host has
-/// lost, and waits until they are filled. You see all changes, and are asked once, before
-/// anything changes. If the command is interrupted, run it again.
+/// Run this command as root on another host. A new machine must have the name and addresses of the old one.
+/// The command writes the new identities of the machine and its BMC to cluster.toml, copies the configuration
+/// and keys to every host, and starts the agent. It recreates any lost volumes of replicated VMs, and waits
+/// until they are in sync. It shows all changes and asks for confirmation first. If it is interrupted, run it
+/// again.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The host's name in the configuration.
     host: String,
-    /// The login to the host's BMC, such as admin@10.0.0.104, or admin@https://10.0.0.104 for Redfish. You are asked for the password.
+    /// The login for the host's BMC, such as admin@10.0.0.104, or admin@https://10.0.0.104 for Redfish. You
+    /// are prompted for the password.
     ///
-    /// Without this option, the host makes an account in a BMC that does not accept the present one. Without a terminal, the password is the
-    /// first line of standard input.
+    /// Without this option, the host creates a new account if its BMC rejects the current one. Without a
+    /// terminal, the password is read from the first line of standard input.
     #[arg(long, value_name = "USER@ADDRESS")]
     bmc: Option<String>,
-    /// An empty disk of that host, such as /dev/sdb, for the lost replicas of guests. By default, a volume group that the host has is used.
+    /// An empty disk on that host, such as /dev/sdb, for rebuilding the replicas of VMs. By default, an
+    /// existing volume group is used.
     #[arg(long, value_name = "DEVICE")]
     disk: Option<String>,
     /// Do not ask for confirmation.
@@ -95,7 +98,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         && !disk.starts_with('/')
     {
         return Err(CommandError::usage(format!(
-            "--disk {disk}: write the whole path of the device, such as /dev/sdb"
+            "--disk {disk}: use the absolute path of the device, such as /dev/sdb"
         )));
     }
     let bmc_option = check_bmc_option(&old_config, old_host, options.bmc.as_deref())?;
@@ -160,7 +163,8 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     if problems.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
-    problems.push(format!("{name} is a member, but cannot take these workloads over. Install what it lacks"));
+    problems
+        .push(format!("{name} is a member, but cannot take over these workloads. Install what is missing"));
     Err(combine_errors(&problems))
 }
 
@@ -227,7 +231,7 @@ fn find_obstacles(
         .collect();
     if !missing_ips.is_empty() {
         obstacles.push(format!(
-            "{name} has no network interface with the address {}, which the cluster knows. Give {name} this address, or correct `links` in cluster.toml",
+            "{name} has no network interface with the address {}, which is configured for it. Give {name} this address, or correct `links` in cluster.toml",
             missing_ips.join(" and ")
         ));
     }
@@ -355,7 +359,7 @@ fn device_settings(
             setting("ca", quote_toml(&certificate_file(host_name))),
         ]),
         _ => Err(CommandError::failed(format!(
-            "device `{}` in cluster.toml has another kind than the new BMC. Write its new settings by hand (`man 5 palisade.toml`), then run the same command again",
+            "device `{}` in cluster.toml is of a different kind than the new BMC. Update its settings by hand (`man 5 palisade.toml`), then run the same command again",
             device.name
         ))),
     }

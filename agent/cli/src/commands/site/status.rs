@@ -10,7 +10,7 @@ use crate::command::{CommandError, CommandResult, print};
 use crate::status_report::sites::{SiteRow, format_sites};
 use crate::{agent_socket, orders};
 
-/// Show for each site its state, its hosts, and the workloads that run there.
+/// Show the state, hosts and workloads of each site.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Print JSON.
@@ -31,7 +31,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
 
     print(&format!("{}\n", format_sites(&status).trim_end()));
     for site in status.sites.iter().filter(|site| site.survives_partition == Some(true)) {
-        print(&format!("\nIf the link between the sites broke now, {} would go on.\n", site.name));
+        print(&format!("\nIf the link between the sites failed now, {} would keep running.\n", site.name));
     }
     for alarm in status.active_alarms().filter(|alarm| alarm.subject.site.is_some()) {
         print(&format!("\nALARM: {}\n", alarm.message));

@@ -7,14 +7,14 @@ use clap::Args;
 use super::files::systemctl;
 use crate::command::{CommandError, CommandResult, print};
 
-/// Stop the web UI and the HTTP API, also after a reboot. The settings and the tokens stay.
+/// Stop and disable the web UI and the HTTP API. Settings and tokens are kept.
 #[derive(Debug, Args)]
 pub(crate) struct Options {}
 
 pub(crate) fn run(_: &Options) -> CommandResult {
     if !systemctl(&["disable", "--now"])? {
         return Err(CommandError::failed(
-            "this machine has no systemd, so stop `palisade-web` by your service manager",
+            "this machine has no systemd, so stop `palisade-web` with your service manager",
         ));
     }
     print("the web UI is off. To start it again, run `palisade web`\n");

@@ -8,7 +8,7 @@ use palisade_client::join_with_and;
 use super::files::SettingsFolder;
 use crate::command::{CommandError, CommandResult, print};
 
-/// Revoke a token. Browsers that have logged in with it are logged out at once.
+/// Revoke a token, and immediately log out the browsers that use it.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The name of the token.
@@ -22,12 +22,12 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     let Some(index) = store.tokens.iter().position(|token| token.name.eq_ignore_ascii_case(name)) else {
         let token_names: Vec<&str> = store.tokens.iter().map(|token| token.name.as_str()).collect();
         return Err(CommandError::usage(format!(
-            "there is no token `{name}`. Known: {}",
+            "there is no token `{name}`. Existing tokens: {}",
             join_with_and(&token_names)
         )));
     };
     store.tokens.remove(index);
     folder.write_tokens(&store)?;
-    print(&format!("the token of {name} is revoked\n"));
+    print(&format!("the token for {name} was revoked\n"));
     Ok(ExitCode::SUCCESS)
 }

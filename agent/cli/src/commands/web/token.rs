@@ -15,12 +15,15 @@ use crate::time::parse_duration_ms;
 
 pub(super) const DEFAULT_VALIDITY: &str = "365days";
 
-/// Make a token for a person or a program, and print it once. An older token of this name is revoked.
+/// Create a token for a person or a program.
+///
+/// The token is shown only once. An existing token with the same name is revoked.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The name of the person or the program. The audit log names the operator of a command by it.
+    /// The name of the person or program. The audit log records commands under this name.
     name: String,
-    /// view: may read everything. drill: may also run drills. operate: may also give commands, such as a fence. admin: may also confirm that a host is off.
+    /// view: can read everything. drill: can also run drills. operate: can also run commands, such as fence.
+    /// admin: can also confirm that a host is off.
     #[arg(long, default_value = "view")]
     role: TokenRole,
     /// How long the token is valid.
@@ -54,16 +57,18 @@ pub(super) fn create(
     store.tokens.retain(|token| !token.name.eq_ignore_ascii_case(name));
     if store.tokens.len() >= TOKENS_MAX {
         return Err(CommandError::failed(format!(
-            "there are {TOKENS_MAX} tokens already. Run `palisade web revoke NAME` first"
+            "there are already {TOKENS_MAX} tokens. Run `palisade web revoke NAME` first"
         )));
     }
 
-    let secret = new_secret().ok_or_else(|| CommandError::failed("the kernel gives no random numbers"))?;
+    let secret = new_secret().ok_or_else(|| CommandError::failed("the kernel provides no random bytes"))?;
     let token = Token { name: name.to_owned(), role, sha256: hash_secret(&secret), expires_at_unix_s };
     let until = humantime::format_rfc3339_seconds(token.expires_at());
     store.tokens.push(token);
     folder.write_tokens(&store)?;
-    eprintln!("The token of {name} has the role {role}, and is valid until {until}. It is shown only now:");
+    eprintln!(
+        "The token for {name} has the role {role}, and is valid until {until}. It will not be shown again:"
+    );
     print(&format!("{}\n", *secret));
     Ok(())
 }

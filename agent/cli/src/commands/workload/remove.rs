@@ -25,10 +25,11 @@ use crate::{agent_socket, hand_back, orders, remote_tasks};
 
 const REASON: &str = "palisade workload remove";
 
-/// Take a service or a container out of the cluster, and hand it back to the host that runs it.
+/// Remove a service or container from the cluster, and leave it running on its host.
 ///
-/// The cluster stops the workload, and every host gets the configuration without it. Its units and containers then start again on that host,
-/// and the units are enabled there. Its virtual IP is removed. A stopped workload stays stopped. No data is deleted.
+/// The cluster stops the workload, and removes it from the configuration on every host. Its units and
+/// containers are then started again on the same host, and the units are enabled there. Its virtual IP is
+/// removed. A stopped workload stays stopped. No data is deleted.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("workload remove web"))]
 pub(crate) struct Options {
@@ -66,9 +67,7 @@ pub(super) fn run(options: &Options) -> CommandResult {
         hosts.ask(host, &remote_tasks::prepare_containers(current_config.text(), name)).map_err(|error| {
             error.with_hint_if(
                 true,
-                &format!(
-                    "Nothing was changed. Correct the cause, or run `palisade workload stop {name}` first"
-                ),
+                &format!("Nothing was changed. Fix the cause, or run `palisade workload stop {name}` first"),
             )
         })?;
         print(&format!(
@@ -90,7 +89,7 @@ pub(super) fn run(options: &Options) -> CommandResult {
     outdated_hosts::report_absent_hosts(&hosts);
 
     let Some(host) = standalone_host else {
-        let host = last_host.as_deref().unwrap_or("the host that has run it last");
+        let host = last_host.as_deref().unwrap_or("the host that last ran it");
         print(&format!(
             "workload {name} is removed. To start it without the cluster, run only on {host}:\n{}",
             start_commands(workload)
@@ -101,7 +100,7 @@ pub(super) fn run(options: &Options) -> CommandResult {
     hosts.ask(host, &remote_tasks::return_services(current_config.text(), name, &services)).map_err(
         |error| {
             let hint = format!(
-                "Workload {name} is removed. Correct the cause, and run on {}:\n{}",
+                "Workload {name} is removed. Fix the cause, then run on {}:\n{}",
                 host.name,
                 start_commands(workload)
             );
@@ -148,7 +147,7 @@ fn check_removable(cluster: &Cluster, workload: &Workload) -> Result<(), Command
     }
     if let Some(backup) = cluster.backup_tables().find(|backup| backup.workload == Some(workload.id)) {
         return Err(CommandError::failed(format!(
-            "backup {} saves {name}. Remove that [[backup]] from cluster.toml first. Its repository stays",
+            "backup {} covers {name}. Remove that [[backup]] from cluster.toml first. Its repository will be kept",
             backup.name
         )));
     }

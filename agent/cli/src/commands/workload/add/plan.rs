@@ -61,7 +61,7 @@ impl WorkloadAddPlan {
         let name = &options.name;
         if current_config.cluster().workload_named(name).is_some() {
             return Err(CommandError::usage(format!(
-                "{CONFIG_PATH} has a workload {name} already. Choose another name, or edit the workload there and run `palisade push`"
+                "{CONFIG_PATH} already has a workload {name}. Choose another name, or edit the workload there and run `palisade push`"
             )));
         }
 
@@ -223,7 +223,7 @@ fn workload_table(options: &Options, hosts: &[String], containers: &[ContainerPa
 fn reject_address_in_use(address: IpAddr, facts: &FactsByHost<'_>) -> Result<(), CommandError> {
     match facts.iter().find(|(_, host_facts)| host_facts.addresses.iter().any(|(own, _)| address == *own)) {
         Some((host, _)) => Err(CommandError::failed(format!(
-            "{host} has the address {address} already. Choose an unused one, or remove it from the network configuration of {host}"
+            "{host} already has the address {address}. Choose an unused one, or remove it from the network configuration of {host}"
         ))),
         None => Ok(()),
     }
@@ -413,14 +413,14 @@ mod tests {
         };
         for (line, expected) in [
             ("web", "--unit"),
-            ("db --unit nginx", "has a workload db already"),
+            ("db --unit nginx", "already has a workload db"),
             ("web --container wiki", "cannot run on b: neither Docker nor Podman"),
             ("web --unit db", "db.service"),
             ("web --unit nginx --hosts a,d", "`d`"),
             ("web --unit nginx --check 80", "write a URL"),
             ("web --address 10.0.0.50", "prefix length"),
             ("web --address 10.0.0.3/24", "host `c`"),
-            ("web --address 10.1.0.2/24", "b has the address"),
+            ("web --address 10.1.0.2/24", "b already has the address"),
             ("web\"\npriority=1# --unit nginx", "cannot be added"),
         ] {
             let error = plan(line, &facts_of_b).err().unwrap();
