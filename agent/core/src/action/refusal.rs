@@ -127,7 +127,7 @@ impl RequestRefusedError {
 impl core::fmt::Display for RequestRefusedError {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         match self {
-            Self::NotQuorate => f.write_str("this host has no quorum: run the command on a host that has one"),
+            Self::NotQuorate => f.write_str("this host has no quorum: run the command on a host that has quorum"),
             Self::HostStillHeard { heard_by } => write!(f, "{heard_by} can still reach that host, so the host is running and cannot be confirmed off"),
             Self::NotInElectorate => {
                 f.write_str("that host is not a cluster member, so there is no need to fence it or to confirm it off")
@@ -156,7 +156,7 @@ impl core::fmt::Display for RequestRefusedError {
             Self::StillInElectorate { is_connected: false } => f.write_str(
                 "that host cannot be unfenced yet, because it is not confirmed off: see `palisade status`",
             ),
-            Self::HostIsLeaving => f.write_str("that host is just leaving the cluster: wait until it is off, then repeat the command"),
+            Self::HostIsLeaving => f.write_str("that host is leaving the cluster: wait until it is off, then repeat the command"),
             Self::OlderAgentsPresent => f.write_str("another host runs an older agent, which does not know this command: upgrade that agent first"),
             Self::InMaintenance => f.write_str("that host is in maintenance: first run `palisade maintenance off HOST`"),
             Self::LastHost => f.write_str("the host cannot go into maintenance, because no other member would remain. To stop the whole cluster, run `systemctl stop palisade` on each host"),

@@ -129,7 +129,7 @@ impl Engine {
         let missing_hosts = self.silent_hosts_needed_for_admission();
         if !missing_hosts.is_empty() {
             return format!(
-                "{name} has not joined the cluster yet. It waits for {}: start these hosts, or repair the network to them",
+                "{name} has not joined the cluster yet. It is waiting for {}",
                 missing_hosts.join(", ")
             );
         }

@@ -104,7 +104,7 @@ impl Engine {
             ProofEvidence::Operator { stated_by, statement } => {
                 format!("operator {stated_by} states: {statement}")
             }
-            ProofEvidence::Gossiped { from, .. } => format!("{} has the proof", self.host_name(from.host)),
+            ProofEvidence::Gossiped { from, .. } => format!("{} has confirmed it", self.host_name(from.host)),
         }
     }
 
@@ -133,7 +133,7 @@ impl Engine {
             return (text, FenceReason::NeverReached);
         };
         if self.requests_storage_fence(victim) {
-            let text = "the host has lost the storage of its guests, and another host can read it".to_owned();
+            let text = "the host has lost the storage of its VMs, and another host can read it".to_owned();
             return (text, FenceReason::LostStorage);
         }
         if self.recent_heartbeat_of(victim).is_none() {

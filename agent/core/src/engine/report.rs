@@ -137,10 +137,19 @@ impl Engine {
             return None;
         }
         let tolerance = self.cluster.outage_tolerance();
+        let mut sentences =
+            vec![format!("A host may be unreachable for {} before it is fenced", tolerance.one_host_cut_off)];
+        if self.cluster.hosts.iter().all(|host| host.link_addresses.len() > 1) {
+            sentences.push("The loss of one link does no harm".to_owned());
+        }
+        let limit = tolerance.all_hosts_cut_off.map(|time| format!(" for {time}")).unwrap_or_default();
+        sentences.push(format!("If the whole network fails, workloads keep running{limit}"));
+        // The configuration's own description lists the same limits, and may continue with advice.
+        sentences.extend(tolerance.to_string().split_once(". ").map(|(_, advice)| advice.to_owned()));
         Some(OutageTolerance {
             one_host_cut_off_ms: tolerance.one_host_cut_off.0,
             all_hosts_cut_off_ms: tolerance.all_hosts_cut_off.map(|time| time.0),
-            description: tolerance.to_string(),
+            description: sentences.join(". "),
         })
     }
 

@@ -59,7 +59,7 @@ impl Engine {
     pub(super) fn describe_site_pinning(&self, workload: &Workload, host: HostId) -> Option<String> {
         let home = &self.pinned_home_site(workload, host)?.name;
         let name = self.host_name(host);
-        Some(format!("{name} takes it only after `palisade site away {home}`, because of `other_site`"))
+        Some(format!("{name} is at the other site, and takes it over only after `palisade site away {home}`"))
     }
 
     /// Whether `host` is at the other site, and this host has lost contact with all members there.
@@ -114,7 +114,7 @@ impl Engine {
         let name = &site.name;
         let key_option = if self.cluster.operators.is_empty() { "" } else { " --key FILE" };
         let confirm_hint = format!(
-            "Once you are sure that site {name} has no power, run `palisade confirm --site {name} --checked TEXT{key_option}`"
+            "Make sure that site {name} has no power, then run `palisade confirm --site {name} --checked TEXT{key_option}`"
         );
         if !self.is_quorate(self.now) {
             return format!(
@@ -143,7 +143,7 @@ impl Engine {
             "Wait: they are being powered off".to_owned()
         } else if let Some(reset_at) = self.last_watchdog_reset_at(&possibly_alive) {
             format!(
-                "Wait: in {} s at the latest, their hardware watchdogs have reset them",
+                "Wait: their hardware watchdogs will reset them within {} s",
                 reset_at.since(self.now).0.div_ceil(1000)
             )
         } else {

@@ -54,6 +54,8 @@ struct CheckTracker {
     consecutive_failures: u32,
     /// The number of samples in a row that showed neither success nor failure.
     consecutive_inconclusive: u32,
+    /// The latest failure during the grace period, which does not count against the service.
+    startup_failure: Option<String>,
     health: ServiceHealth,
 }
 
@@ -71,6 +73,7 @@ impl WorkloadChecks {
             last_success_at: None,
             consecutive_failures: 0,
             consecutive_inconclusive: 0,
+            startup_failure: None,
             health: ServiceHealth::AwaitingFirstAnswer,
         });
         Self { checks: checks.collect(), last_reported: ServiceHealth::AwaitingFirstAnswer }
@@ -119,6 +122,14 @@ impl WorkloadChecks {
     #[must_use]
     pub fn last_healthy_at(&self) -> Option<Time> {
         self.checks.iter().map(|check| check.last_success_at).min()?
+    }
+
+    /// Returns the latest failure of a check that has not passed yet, and is still in its grace period.
+    #[must_use]
+    pub fn startup_failure(&self) -> Option<&str> {
+        let mut waiting =
+            self.checks.iter().filter(|check| check.health == ServiceHealth::AwaitingFirstAnswer);
+        waiting.find_map(|check| check.startup_failure.as_deref())
     }
 
     /// Returns the worst result of any check. A workload consists of ordered parts, and restarting one part
@@ -216,6 +227,7 @@ impl CheckTracker {
 
     fn handle_failure(&mut self, reason: &str, now: Time) {
         if !self.has_answered && now < self.grace_period_end {
+            self.startup_failure = Some(self.describe_failure(reason));
             return;
         }
         self.consecutive_failures = self.consecutive_failures.saturating_add(1);
@@ -264,6 +276,16 @@ mod tests {
         let intervals = [0, 1, 2, 3, 4].map(|failures| WorkloadChecks::interval(probe, true, failures).0);
         assert_eq!(intervals, [2000, 1000, 1000, 2000, 2000]);
         assert_eq!(WorkloadChecks::interval(probe, false, 9).0, 1000);
+    }
+
+    #[test]
+    fn failure_during_the_grace_period_is_kept_until_the_check_passes() {
+        let mut checks = checks(true);
+        let result = |sample| CheckSample { check_index: 0, started_at: Time(0), ended_at: Time(1), sample };
+        assert_eq!(checks.add_sample(&result(ProbeSample::Refused("refused".to_owned()))), None);
+        assert_eq!(checks.startup_failure(), Some("the tcp check failed: refused"));
+        checks.add_sample(&result(ProbeSample::Answered { took_us: 1000 }));
+        assert_eq!(checks.startup_failure(), None);
     }
 
     /// Feeds `checks` one sample every 2 s, and returns the workload's health after each sample.

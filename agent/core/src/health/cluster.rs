@@ -43,7 +43,7 @@ fn check_quorum_margin(status: &Status) -> ProbeFinding {
         ProbeFinding::failed(format!("this host has no quorum: {}", describe_reachability(status)))
     } else if margin == 0 {
         ProbeFinding::degraded(format!(
-            "the loss of one more host would end the quorum: {}",
+            "if another host fails, the cluster loses quorum: {}",
             describe_reachability(status)
         ))
     } else {
@@ -86,11 +86,17 @@ fn check_fence_paths(status: &Status) -> ProbeFinding {
     unfenceable_hosts.sort_unstable();
     unfenceable_hosts.dedup();
     let devices: Vec<&str> = unverified.iter().map(|path| path.device.as_str()).collect();
-    let message = format!("fence devices without a successful test within 15 min: {}", devices.join(", "));
+    let message = format!(
+        "these fence devices failed their last test, or have not been tested for 15 min: {}",
+        devices.join(", ")
+    );
     if unfenceable_hosts.is_empty() {
         return ProbeFinding::degraded(message);
     }
-    ProbeFinding::failed(format!("{message}; no way to fence {} is left", unfenceable_hosts.join(", ")))
+    ProbeFinding::failed(format!(
+        "{message}. No working fence device is left for {}",
+        unfenceable_hosts.join(", ")
+    ))
 }
 
 fn check_witness(status: &Status) -> ProbeFinding {
@@ -173,7 +179,7 @@ mod tests {
 
         let reason = check_fence_paths(&status).reason;
 
-        assert!(reason.ends_with("no way to fence b, c is left"), "{reason}");
+        assert!(reason.ends_with("No working fence device is left for b, c"), "{reason}");
     }
 
     #[test]
@@ -191,7 +197,7 @@ mod tests {
             (
                 ClusterProbe::QuorumMargin,
                 ProbeVerdict::Degraded,
-                "the loss of one more host would end the quorum: 2 of 3 members are reachable, and the witness answers",
+                "if another host fails, the cluster loses quorum: 2 of 3 members are reachable, and the witness answers",
                 |status| status.view.truncate(2),
             ),
             (
@@ -210,13 +216,13 @@ mod tests {
             (
                 ClusterProbe::FencePaths,
                 ProbeVerdict::Degraded,
-                "fence devices without a successful test within 15 min: bmc-b",
+                "these fence devices failed their last test, or have not been tested for 15 min: bmc-b",
                 |status| status.fence_paths[1].error = Some("no answer".to_owned()),
             ),
             (
                 ClusterProbe::FencePaths,
                 ProbeVerdict::Failed,
-                "fence devices without a successful test within 15 min: bmc-c; no way to fence c is left",
+                "these fence devices failed their last test, or have not been tested for 15 min: bmc-c. No working fence device is left for c",
                 |status| {
                     status.fence_paths[3].verified_ago_ms =
                         Some(crate::status::FENCE_PATH_TEST_MAX_AGE_MS + 1)
@@ -225,7 +231,7 @@ mod tests {
             (
                 ClusterProbe::FencePaths,
                 ProbeVerdict::Failed,
-                "fence devices without a successful test within 15 min: bmc-b, pdu-b; no way to fence b is left",
+                "these fence devices failed their last test, or have not been tested for 15 min: bmc-b, pdu-b. No working fence device is left for b",
                 |status| {
                     status.fence_paths[1].verified_ago_ms = None;
                     status.fence_paths[2].error = Some("no answer".to_owned());

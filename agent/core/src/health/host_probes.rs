@@ -264,7 +264,7 @@ fn metric_limit(metric_name: &str, critical_celsius: Option<f64>) -> Option<f64>
 fn describe_approaching_limit(metric_name: &str, time_to_limit: Duration) -> Option<String> {
     let hours = time_to_limit.0 / MS_PER_HOUR;
     let warning = match metric_name.split_once(' ')? {
-        ("disk", disk) => format!("the disk at {disk} will be full in about {hours} h: make room"),
+        ("disk", disk) => format!("the disk at {disk} will be full in about {hours} h: free some space"),
         (_, sensor) => format!("sensor {sensor} will be too hot in about {hours} h: check the cooling"),
     };
     Some(warning)
@@ -450,7 +450,10 @@ mod tests {
             probes.add_sample(id, &disk(800 + u32::try_from(minute).unwrap()), Time(minute * 60_000));
         }
         let warnings: Vec<_> = probes.trend_warnings().collect();
-        assert_eq!(warnings, [("disk /", "the disk at / will be full in about 2 h: make room".to_owned())]);
+        assert_eq!(
+            warnings,
+            [("disk /", "the disk at / will be full in about 2 h: free some space".to_owned())]
+        );
         assert_eq!(probes.anomalies().count(), 0);
         let busy = CapacitySample { load_permille: Some(900), ..CapacitySample::default() };
         probes.add_sample(id, &ProbeSample::Capacity(busy), Time(61 * 60_000));

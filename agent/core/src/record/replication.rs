@@ -55,7 +55,7 @@ impl Record for Replicas {
                 format!("{host} accepts the writes of {workload}. Replicas in sync: {in_sync_hosts}")
             }
             ReplicaChange::RemovedFromSyncSet => format!(
-                "{primary} goes on without the replica of {workload} on {host}, which lacks all later writes. Replicas in sync: {in_sync_hosts}"
+                "{primary} continues without the replica of {workload} on {host}, which lacks all later writes. Replicas in sync: {in_sync_hosts}"
             ),
             ReplicaChange::BackInSync => {
                 format!(
@@ -137,7 +137,7 @@ impl DataLoss {
             Some(start_ago_ms) => {
                 format!("from {} to {}", format_time(*start_ago_ms), format_time(*loss_end_ago_ms))
             }
-            None => "since this replica has last followed".to_owned(),
+            None => "since this replica last replicated".to_owned(),
         };
         let justification =
             if *is_accepted_by_operator { "an operator has accepted" } else { "`max_loss` allows" };

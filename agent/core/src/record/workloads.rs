@@ -296,13 +296,13 @@ impl WorkloadChangeReason {
                 "the workload is killed on {host}, because the other host may already run it after a live migration without a clear result",
             ),
             Self::MigrationFailedStillRunning => {
-                write!(f, "the workload could not be migrated, and goes on running on {host}")
+                write!(f, "the workload could not be migrated, and is still running on {host}")
             }
             Self::GuestShutDown => f.write_str("the guest has shut down from inside, and stays off"),
             Self::ChecksPending => f.write_str("the service has not answered its check yet"),
             Self::ChecksPass => f.write_str("the service answers its check"),
             Self::KilledByDrill { ordered_by } => {
-                write!(f, "a drill kills the workload, by a command of {ordered_by}")
+                write!(f, "a drill started by {ordered_by} kills the workload")
             }
             Self::Other => f.write_str("another reason"),
         }

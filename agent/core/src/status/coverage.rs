@@ -205,17 +205,21 @@ impl std::fmt::Display for CoverageGap {
         match self.cause {
             CoverageGapCause::MemberUnreported => write!(
                 f,
-                "no status arrives from {hosts}: a failover cannot be promised without it. Check that TCP reaches the agents on their `links`"
+                "no status arrives from {hosts}, so it is unknown whether a failover would work. Check that the agents can reach each other over TCP on their `links`"
             ),
             CoverageGapCause::NoQuorum => {
-                write!(f, "the loss of {hosts} is not covered: the quorum would be lost, because {reasons}")
+                write!(f, "if {hosts} fails, the cluster loses quorum, because {reasons}")
             }
             CoverageGapCause::WorkloadPrerequisite | CoverageGapCause::NoCapacity => {
                 let workloads = join_with_and(&self.workloads);
-                write!(f, "the loss of {hosts} is not covered: {workloads} may stay down, because {reasons}")
+                write!(f, "if {hosts} fails, {workloads} may stay down, because {reasons}")
             }
-            CoverageGapCause::NoFenceProof | CoverageGapCause::FenceBudgetSpent | CoverageGapCause::Other => {
-                write!(f, "the loss of {hosts} is not covered: {reasons}")
+            CoverageGapCause::FenceBudgetSpent => write!(
+                f,
+                "{reasons}. Until then, if {hosts} hangs, its workloads do not fail over automatically. No action is needed"
+            ),
+            CoverageGapCause::NoFenceProof | CoverageGapCause::Other => {
+                write!(f, "if {hosts} fails, failover may not work: {reasons}")
             }
         }
     }
@@ -245,7 +249,7 @@ fn find_workload_gap(workload: &WorkloadForecast, reports: &[Status]) -> Option<
         }
         WorkloadFate::StartMayFail(_) => Some((
             CoverageGapCause::WorkloadPrerequisite,
-            format!("{problem}. If the workload works there all the same, a switchover ends this alarm"),
+            format!("{problem}. If the workload does work there, run a switchover to clear this alarm"),
         )),
         WorkloadFate::Stranded(obstacles) => find_stranded_workload_gap(&workload.name, obstacles, reports),
     }

@@ -179,6 +179,10 @@ pub struct FenceForecast {
     /// Whether the host can be isolated (cut off from storage or the network) in a way that makes it safe to
     /// start all of its workloads elsewhere.
     pub isolation_suffices: bool,
+    /// The time until the limit on automatic fences allows this fence. Present only if that limit is the
+    /// obstacle, and if waiting helps.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub budget_free_in_ms: Option<u64>,
 }
 
 impl FenceForecast {

@@ -56,7 +56,7 @@ impl WorkloadStatus {
         }
         if let Some(replica) = other_replicas().find(|replica| replica.state == ReplicaRole::Unknown) {
             return Err(format!(
-                "{0} does not tell whether it has a replica of {name}. Start {0}, or take it out of the workload's `hosts`",
+                "{0} has not reported whether it has a replica of {name}. Start {0}, or take it out of the workload's `hosts`",
                 replica.host
             ));
         }

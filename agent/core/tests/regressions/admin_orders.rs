@@ -317,7 +317,7 @@ fn an_order_warns_about_the_protection_that_it_removes() {
     let warning = losses(&bench, &maintenance(1));
     assert!(
         warning.starts_with(
-            "until b is back, no other host may fail. If one of a, c does, no host has a quorum"
+            "until b is back, no other host may fail. If one of a, c does, the cluster loses quorum"
         ),
         "{warning}"
     );

@@ -83,15 +83,15 @@ fn a_workload_that_waits_for_a_fence_has_one_alarm_with_the_reason() {
     for (case, reason) in [
         (
             "budget",
-            "The fence budget is spent, so the host is not powered off automatically: run `palisade fence b`",
+            "Automatic fencing is paused, because too many hosts were fenced recently. To power b off, run `palisade fence b`",
         ),
         (
             "budget, and no device answers",
-            "The fence budget is spent, and no fence device reports whether the host is on. Once you are sure that b is off, run `palisade confirm b",
+            "Automatic fencing is paused, and no fence device reports whether the host is on. Make sure that b has no power, then run `palisade confirm b",
         ),
         (
             "device",
-            "No fence device could confirm that the host is off. Once you are sure that b is off, run `palisade confirm b",
+            "No fence device could confirm that the host is off. Make sure that b has no power, then run `palisade confirm b",
         ),
         (
             "watchdog",
@@ -99,9 +99,9 @@ fn a_workload_that_waits_for_a_fence_has_one_alarm_with_the_reason() {
         ),
         (
             "shadow",
-            "Fencing is in shadow mode, so lost hosts are not fenced. Once you are sure that b is off, run `palisade confirm b",
+            "Fencing is in shadow mode, so unreachable hosts are not fenced. Make sure that b has no power, then run `palisade confirm b",
         ),
-        ("disarmed", "An operator has disarmed fencing: run `palisade arm`"),
+        ("disarmed", "An operator has disarmed fencing. To let the failover continue, run `palisade arm`"),
         ("journal", "No host is fenced while the audit log cannot be written (no space)"),
     ] {
         let extra_config = if case == "shadow" { "[fencing]\nmode = \"shadow\"\n" } else { "" };
@@ -318,7 +318,7 @@ fn the_cold_start_alarm_lists_only_silent_hosts() {
         bench.receive(joining_heartbeat(&bench, incarnation(HOST_B, 1), None));
     }
     let status = bench.status();
-    assert!(bench.has_alarm("It waits for c: "), "{:?}", status.alarms);
+    assert!(bench.has_alarm("It is waiting for c"), "{:?}", status.alarms);
     assert_eq!(status.hosts.iter().map(|host| host.is_heard()).collect::<Vec<_>>(), [true, true, false]);
 }
 

@@ -182,7 +182,7 @@ fn an_operator_can_fence_a_host_although_the_budget_is_spent() {
     let [spared] = spared[..] else { panic!("{:?}", bench.hosts_ordered_off()) };
     let name = ["a", "b", "c", "d", "e"][usize::from(spared.host.number())];
     let remedy = format!(
-        "{name} is lost, and workload w0 waits until it is off. To power it off, run `palisade fence {name}`"
+        "{name} is lost, and workload w0 waits until it is off. To power {name} off, run `palisade fence {name}`"
     );
     assert!(bench.has_alarm(&remedy), "{:?}", bench.engine.status(Time(bench.now)).alarms);
     let request = || OrderRequest::Fence {

@@ -129,7 +129,7 @@ fn the_witness_must_answer_each_remaining_host() {
             |reports| reports[2].witness.rejects_cluster = true,
             "the witness does not answer c, or cannot vote there",
         ),
-        (|reports| reports.truncate(3), "no status of d shows that it answers"),
+        (|reports| reports.truncate(3), "d has not reported whether it reaches the witness"),
     ];
     for (edit, expected) in cases {
         let forecast = agreed_forecast(&world, &[0, 1], DepartureKind::PowerOutage, edit);
@@ -157,14 +157,13 @@ fn a_manual_fence_warns_about_a_temporary_loss_of_quorum() {
         let losses = world
             .query(HOST_A, |engine, now| engine.protection_losses(&fence, Some(&reports), now))
             .join("\n");
-        assert_eq!(losses.contains("loses its quorum until b is confirmed off"), warns, "{losses}");
+        assert_eq!(losses.contains("loses quorum until b is confirmed off"), warns, "{losses}");
     }
 }
 
 #[test]
 fn the_remaining_hosts_must_regain_their_quorum_within_the_grace_period() {
-    for (grace, expected) in [("3s", ""), ("1s", "may kill their workloads before they have a quorum again")]
-    {
+    for (grace, expected) in [("3s", ""), ("1s", "may kill their workloads before they regain quorum")] {
         let world = settled_world(&format!("{}[timing]\ngrace = \"{grace}\"\n", world_config(2, 1)), 2);
         assert_objection(&agreed_forecast(&world, &[1], DepartureKind::Leave, |_| {}), expected);
     }
@@ -180,10 +179,7 @@ fn the_host_that_would_fence_must_be_able_to_reach_a_fence_device() {
             |reports| reports[1].fence_paths[0].error = Some("no answer".to_owned()),
             "bmc-a does not work from b",
         ),
-        (
-            |reports| reports[1].fence_paths[0].verified_ago_ms = None,
-            "b has not tested the fence device bmc-a",
-        ),
+        (|reports| reports[1].fence_paths[0].verified_ago_ms = None, "b has not tested fence device bmc-a"),
         (|reports| reports[1].journal.is_writable = false, "b cannot write its audit log"),
         (|reports| reports.retain(|report| report.host != "b"), "b has not reported whether it reaches"),
     ];
@@ -194,7 +190,7 @@ fn the_host_that_would_fence_must_be_able_to_reach_a_fence_device() {
     }
     assert_objection(
         &agreed_forecast(&world, &[2, 3], DepartureKind::Crash, |_| {}),
-        "2 of the 3 hosts that a quorum needs",
+        "only 2 of the 3 required hosts would be left",
     );
 
     // Only b knows why it refuses the workload.
@@ -202,7 +198,7 @@ fn the_host_that_would_fence_must_be_able_to_reach_a_fence_device() {
     reports[1].workloads[0].refusals = Some(vec![StartRefusal::ProbeNotHealthy]);
     let forecast =
         world.query(HOST_C, |engine, now| engine.forecast(&[host(0)], DepartureKind::Leave, &reports, now));
-    assert_objection(&forecast, "b has a health probe that does not pass");
+    assert_objection(&forecast, "b has a failing health probe");
 }
 
 #[test]
@@ -230,10 +226,7 @@ fn the_forecast_considers_memory_and_start_dependencies() {
     assert_objection(&forecasts[2], "");
     let coverage = FailoverCoverage::from_forecasts(&forecasts, &[0, 1, 2].map(|host| world.status(host)));
     let gaps: Vec<String> = coverage.gaps.iter().map(ToString::to_string).collect();
-    assert_eq!(
-        gaps,
-        ["the loss of b is not covered: w2 may stay down, because c has too little memory left for it"]
-    );
+    assert_eq!(gaps, ["if b fails, w2 may stay down, because c has too little memory left for it"]);
     assert_eq!(
         coverage.manual_failover_workloads,
         ["w0", "w1"],

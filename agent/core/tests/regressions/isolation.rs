@@ -172,7 +172,7 @@ fn a_host_is_isolated_from_storage_if_its_bmc_fails() {
         let verified_path =
             VerifiedFencePath { identity: DeviceIdentity("san".to_owned()), may_fence: true, reading };
         bench.engine.handle_fence_path_test(SAN, Ok(verified_path), Time(bench.now));
-        assert_eq!(bench.has_alarm("fence device san-c does not isolate c any more"), has_alarm);
+        assert_eq!(bench.has_alarm("fence device san-c no longer isolates c"), has_alarm);
     }
 
     // Host c resumes and is reachable again, but this incarnation does not get its storage back.

@@ -305,7 +305,7 @@ fn a_withdrawn_host_is_ordered_to_reboot_only_if_fencing_fails() {
 fn a_host_does_not_withdraw_if_a_working_guest_cannot_move_or_a_peer_runs_an_old_release() {
     for (refused_by_peers, unprotected_guest, peer_wire_version, alarm) in [
         (vec![MAIL], None, HEARTBEAT_VERSION, "no other host can run mail"),
-        (vec![], Some("lab".to_owned()), HEARTBEAT_VERSION, "the unprotected guest lab"),
+        (vec![], Some("lab".to_owned()), HEARTBEAT_VERSION, "the unprotected VM lab"),
         (vec![], None, STANDBY_VERSION, "an earlier release"),
     ] {
         let mut host = GuestHost { refused_by_peers, peer_wire_version, ..GuestHost::with_consent() };

@@ -175,7 +175,7 @@ fn an_operator_chooses_the_data_when_replicas_have_diverged() {
     );
     shop.run_with_peers(15_000, Some(&notice_of_b));
     let expected =
-        "the replicas of shop have different writes, because two hosts have written without each other";
+        "the replicas of shop have different writes, because two hosts accepted writes independently";
     assert!(shop.alarm(AlarmCode::ReplicasDiverged).unwrap().starts_with(expected));
     assert!(shop.replication().start_obstacle.unwrap().starts_with(expected));
     shop.accept_loss().unwrap();

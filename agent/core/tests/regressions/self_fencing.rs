@@ -99,7 +99,7 @@ fn safe_8_a_host_fences_itself_only_within_the_budget() {
             && bench.has_alarm("a should reboot, but ")
             && bench.has_alarm("Check a: core has failed")
     );
-    assert!(bench.has_alarm("the fence budget is spent"));
+    assert!(bench.has_alarm("the limit on automatic fences has been reached"));
     bench.run_with_failures_on_b(60_000, &[]);
     assert!(bench.has_rebooted(), "the budget is available again");
 }
@@ -141,7 +141,7 @@ fn a_host_that_the_others_need_for_their_quorum_does_not_fence_itself() {
         bench.receive(heartbeat);
     }
     assert!(bench.engine.is_quorate(Time(bench.now)) && !bench.has_rebooted());
-    assert!(bench.has_alarm("a should reboot, but the other hosts would lose their quorum"));
+    assert!(bench.has_alarm("a should reboot, but the other hosts would lose quorum"));
 }
 
 /// A process that survives a kill may write again, so the workload can safely start elsewhere only after a

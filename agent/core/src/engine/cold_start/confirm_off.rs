@@ -148,7 +148,7 @@ impl Engine {
 
         if readings.is_on {
             return Some(format!(
-                "it is unreachable, and its power is on. Look at the console of {name}, and at the network to it. {hint}"
+                "it is unreachable, and its power is on. Check the console of {name} and its network connection. {hint}"
             ));
         }
         let all_read_off =

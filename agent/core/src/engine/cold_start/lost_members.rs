@@ -116,7 +116,7 @@ impl Engine {
             return None;
         }
         Some(format!(
-            "the fence device of {} reports `off`. This host goes on without it as soon as the witness agrees, or has not answered for 20 s",
+            "the fence device of {} reports `off`. This host continues without it as soon as the witness agrees, or has not answered for 20 s",
             self.host_name(host)
         ))
     }

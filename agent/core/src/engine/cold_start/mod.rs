@@ -293,7 +293,7 @@ impl ColdStart {
         self.confirmed_dead_hosts.insert(host);
         if self.lock.is_some_and(|lock| lock.decider.host == host) {
             self.decider_gone_reason = Some(
-                "an operator has confirmed the death of the host that should form the cluster".to_owned(),
+                "an operator has confirmed that the host that should form the cluster is off".to_owned(),
             );
         }
     }

@@ -203,7 +203,7 @@ impl Engine {
             .unanswered_since()
             .is_none_or(|since| self.now < since.after(WITNESS_SILENCE_TIMEOUT));
         let explanation = if is_witness_up && self.witness_hears_other_hosts() {
-            "the witness supports other hosts, or did so in the last 15 s. If these hosts run, repair the network to them"
+            "the witness supports other hosts, or did so in the last 15 s. If those hosts are running, repair the network to them"
         } else {
             "the witness has not agreed yet. If it does not answer, the confirmation counts after 20 s"
         };

@@ -331,7 +331,7 @@ impl Engine {
             let alarm = (host, AlarmCode::LinkFlaps);
             if returns.len() >= FLAP_THRESHOLD && self.cluster.host(host).is_some() {
                 let message = format!(
-                    "the link between {} and {} was lost {FLAP_THRESHOLD} times within an hour. If this goes on, one of the hosts is fenced. Check their cables and switch ports",
+                    "the link between {} and {} was lost {FLAP_THRESHOLD} times within an hour. If this continues, one of the hosts will be fenced. Check their cables and switch ports",
                     self.host_name_with_addresses(self.me.host),
                     self.host_name_with_addresses(host)
                 );

@@ -53,7 +53,7 @@ impl Engine {
             Err(error) => {
                 test.error = Some(error.clone());
                 let message = format!(
-                    "fence device {} does not work: {error}. For a hint, run `palisade check fences`",
+                    "fence device {} does not work: {error}. To diagnose it, run `palisade check fences`",
                     self.device_name(device)
                 );
                 self.alarms.raise(&mut self.actions, (device, AlarmCode::FencePathFailed), message);
@@ -89,7 +89,7 @@ impl Engine {
             .any(|member| self.electorate.is_living_voter(member) && self.electorate.is_isolated(member));
         if reading == DeviceReading::On && config.effect != FenceEffect::Power && is_isolated {
             return Some(format!(
-                "fence device {device_name} does not isolate {host_name} any more, so {host_name} may damage shared data. Power {host_name} off by hand, then run {}",
+                "fence device {device_name} no longer isolates {host_name}, so {host_name} may damage shared data. Power {host_name} off by hand, then run {}",
                 self.confirm_off_command(host)
             ));
         }

@@ -237,7 +237,7 @@ impl Engine {
 
         if self.is_fencing_in_shadow_mode() {
             self.alarms.clear(&mut self.actions, AlarmCode::FenceBudgetSpent);
-            let explanation = "fencing is in shadow mode, so lost hosts are not fenced";
+            let explanation = "fencing is in shadow mode, so unreachable hosts are not fenced";
             self.record_withheld_fences(victims, explanation, WithheldReason::ShadowMode);
             return;
         }
@@ -631,7 +631,7 @@ impl Engine {
         } else if is_automatic && self.is_disarmed() {
             ("an operator has disarmed fencing", WithheldReason::Disarmed)
         } else if !self.is_quorate(self.now) {
-            ("this host has lost its quorum", WithheldReason::QuorumLost)
+            ("this host has lost quorum", WithheldReason::QuorumLost)
         } else {
             ("this host is no longer the coordinator", WithheldReason::NotCoordinator)
         };

@@ -114,9 +114,9 @@ impl Engine {
         let (explanation, reason) = if is_authorized {
             ("the audit log took too long to record the command", WithheldReason::JournalSlow)
         } else {
-            ("this host lost its quorum while the audit log was written", WithheldReason::QuorumLost)
+            ("this host lost quorum while the audit log was written", WithheldReason::QuorumLost)
         };
-        let action = format!("sending the order to fence device {}", self.device_name(order.device));
+        let action = format!("sending the command to fence device {}", self.device_name(order.device));
         self.record_withheld_step(
             purpose.host(),
             (action, WithheldStep::DeviceOrder),

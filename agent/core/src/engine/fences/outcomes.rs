@@ -265,9 +265,15 @@ impl Engine {
         } else {
             format!("{summary}: {device_answers}")
         };
+        // The alarm already says that the fence has failed, so the devices' answers are enough there.
+        let cause = if reason_code == FenceFailure::NotConfirmed && !device_answers.is_empty() {
+            device_answers.clone()
+        } else {
+            explanation.clone()
+        };
         self.record(record::FenceFailed {
             victim: self.named_incarnation(victim),
-            reason: explanation.clone(),
+            reason: explanation,
             retry_in_ms: retry_at.map_or(0, |retry_at| retry_at.since(self.now).0),
             reason_code: Some(reason_code),
             device_answers,
@@ -282,11 +288,9 @@ impl Engine {
         let name = self.host_name(victim.host);
         let hint = self.not_proven_dead_hint(victim);
         let message = match effect {
-            FenceEffect::Power => format!(
-                "{name} cannot be fenced ({explanation}). Workloads that may still run on {name} do not start on other hosts. {hint}"
-            ),
+            FenceEffect::Power => format!("{name} cannot be fenced: {cause}. {hint}"),
             FenceEffect::Storage | FenceEffect::Network => {
-                format!("{name} cannot be isolated ({explanation}). {hint}")
+                format!("{name} cannot be isolated: {cause}. {hint}")
             }
         };
         self.alarms.raise(&mut self.actions, failure_alarm_key(victim.host, effect), message);

@@ -167,7 +167,7 @@ impl Engine {
             || self.exit_state.is_restart_pending()
             || !self.electorate.living_voters().all(is_present)
         {
-            Some("a host is unreachable, or is just joining or leaving")
+            Some("a host is unreachable, or is joining or leaving")
         } else if self.quorum.view().len() < 2 {
             Some("no other host is a member")
         } else {
@@ -184,9 +184,9 @@ impl Engine {
         } else if self.is_fencing_in_shadow_mode() {
             Some("fencing is in shadow mode")
         } else if !self.quorum_survives_crash_of(victim.host) {
-            Some("the other hosts would lose their quorum")
+            Some("the other hosts would lose quorum")
         } else if !self.has_fence_budget(victim) {
-            Some("the fence budget is spent")
+            Some("the limit on automatic fences has been reached")
         } else if next_coordinator == Some(self.me) && self.health.journal_error().is_some() {
             Some("the audit log cannot be written")
         } else {
@@ -225,7 +225,7 @@ impl Engine {
         for victim in victims.difference(&previous_victims) {
             self.record(record::FenceDecided {
                 victim: self.named_incarnation(*victim),
-                reason_text: "the host has lost its storage, and no fence device can power it off, so it is told to reboot itself".to_owned(),
+                reason_text: "the host has lost its storage, and no fence device can power it off, so it is asked to reboot itself".to_owned(),
                 reason: Some(FenceReason::LostStorageWithoutDevice),
             });
         }

@@ -45,12 +45,15 @@ impl Engine {
         }
         if self.is_fencing_in_shadow_mode() {
             return Some(format!(
-                "Fencing is in shadow mode, so lost hosts are not fenced. {}",
+                "Fencing is in shadow mode, so unreachable hosts are not fenced. {}",
                 self.not_proven_dead_hint(victim)
             ));
         }
         if self.is_disarmed() {
-            return Some("An operator has disarmed fencing: run `palisade arm`".to_owned());
+            return Some(
+                "An operator has disarmed fencing. To let the failover continue, run `palisade arm`"
+                    .to_owned(),
+            );
         }
         None
     }
@@ -71,10 +74,10 @@ impl Engine {
         let name = self.host_name(victim.host);
         match self.reading_of_spared_host(victim) {
             Some(DeviceReading::On) => Some(format!(
-                "The fence budget is spent, so the host is not powered off automatically: run `palisade fence {name}`"
+                "Automatic fencing is paused, because too many hosts were fenced recently. To power {name} off, run `palisade fence {name}`"
             )),
             Some(_) => Some(format!(
-                "The fence budget is spent, and no fence device reports whether the host is on. {}",
+                "Automatic fencing is paused, and no fence device reports whether the host is on. {}",
                 self.not_proven_dead_hint(victim)
             )),
             None if self.alarms.is_active((victim.host, AlarmCode::FenceFailed)) => Some(format!(
@@ -107,9 +110,10 @@ impl Engine {
         if spared_hosts.is_empty() {
             return None;
         }
+        let budget = self.cluster.fencing.budget;
         Some(format!(
-            "the fence budget of {} in {} is spent: no further host is powered off automatically. {}",
-            self.cluster.fencing.budget,
+            "automatic fencing is paused, because the limit of {} in {} has been reached. {}",
+            if budget == 1 { "1 fence".to_owned() } else { format!("{budget} fences") },
             self.cluster.fencing.budget_window,
             spared_hosts.join(". ")
         ))
@@ -124,11 +128,11 @@ impl Engine {
             workloads => format!(", and workloads {} wait until it is off", workloads.join(", ")),
         };
         let hint = if reading == DeviceReading::On {
-            format!("To power it off, run `palisade fence {name}`")
+            format!("To power {name} off, run `palisade fence {name}`")
         } else {
             self.not_proven_dead_hint(victim)
         };
-        Some(format!("{name} is lost{waiting_clause}. {hint}"))
+        Some(format!("{name} is unreachable{waiting_clause}. {hint}"))
     }
 
     /// Returns the time at which a held-back or failed fence of `victim` is tried again.
@@ -165,7 +169,7 @@ impl Engine {
                 "{name} still answers, so it is running: repair the network between {name} and the other hosts, or shut {name} down"
             );
         }
-        format!("Once you are sure that {name} is off, run {}", self.confirm_off_command(victim.host))
+        format!("Make sure that {name} has no power, then run {}", self.confirm_off_command(victim.host))
     }
 
     /// Returns the command with which an operator confirms that `host` is off. The confirmation has to be

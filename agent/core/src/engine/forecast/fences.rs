@@ -92,6 +92,9 @@ impl Forecaster<'_> {
             engine.heartbeat_of(victim).map(|heartbeat| heartbeat.watchdog_bound)
         };
 
+        let obstacle = self.power_off_obstacle(fencer, victim.host);
+        let budget_free_in_ms =
+            if obstacle == Some(FenceObstacle::BudgetSpent) { self.budget_free_in_ms() } else { None };
         FenceForecast {
             host: self.host_name(victim.host),
             fenced_by: fencer.map(|fencer| self.host_name(fencer.host)),
@@ -100,7 +103,8 @@ impl Forecaster<'_> {
                 .filter(is_working)
                 .map(|device| device.name.clone())
                 .collect(),
-            obstacle: self.power_off_obstacle(fencer, victim.host),
+            obstacle,
+            budget_free_in_ms,
             watchdog_bound_ms: watchdog_bound.map(|bound| bound.0).filter(|ms| *ms > 0),
             isolation_suffices: self.isolation_suffices(victim.host, orphans),
         }
@@ -150,6 +154,22 @@ impl Forecaster<'_> {
             .chain(self.departing_incarnations.iter().copied())
             .collect();
         victims.len() > fencing.budget as usize
+    }
+
+    /// Returns the time until enough earlier fences have expired for the departing hosts to be fenced, or
+    /// `None` if these hosts alone exceed the limit.
+    fn budget_free_in_ms(&self) -> Option<u64> {
+        let fencing = &self.engine.cluster.fencing;
+        let spare_fences = (fencing.budget as usize).checked_sub(self.departing_incarnations.len())?;
+        let mut ages_ms: Vec<u64> = self
+            .engine
+            .lost_hosts
+            .fence_ages(self.now)
+            .filter(|(victim, _)| !self.departing_incarnations.contains(victim))
+            .map(|(_, age)| age.0)
+            .collect();
+        ages_ms.sort_unstable();
+        fencing.budget_window.0.checked_sub(*ages_ms.get(spare_fences)?)
     }
 
     /// Returns `None` if all devices of some level work. Otherwise, returns the obstacle on the first level.

@@ -71,7 +71,7 @@ impl Engine {
                 self.alarms.clear(&mut self.actions, AlarmCode::HostNotArmed);
             } else {
                 let message = format!(
-                    "{} cannot join the cluster or take over workloads until this is repaired: {}",
+                    "{} cannot join the cluster or take over workloads until this is fixed: {}",
                     self.host_name(self.me.host),
                     reasons.join("; ")
                 );

@@ -100,7 +100,9 @@ impl Engine {
         if self.exit_state.has_begun() {
             return;
         }
-        self.end_incarnation("another host has ordered this host off, and the command cannot be recalled");
+        self.end_incarnation(
+            "another host has sent a command to power this host off, which cannot be cancelled",
+        );
         self.exit_state.is_for_power_off = true;
         if let Some(exit) = &mut self.exit_state.pending_exit {
             exit.process_keeps_running = true;

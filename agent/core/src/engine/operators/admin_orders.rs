@@ -174,16 +174,16 @@ impl Engine {
             if should_arm { None } else { Some(self.now.after(duration)) };
         self.commit_admin_change(format!("operator {operator}"));
         if should_arm {
-            return Ok("fencing is armed: lost hosts are fenced automatically".to_owned());
+            return Ok("fencing is armed: unreachable hosts are fenced automatically".to_owned());
         }
 
         let warning = if self.knows_older_agent(UNMANAGED_VERSION) {
-            ". Warning: a host with an older agent still kills its workloads if it loses its quorum, and its watchdog resets it"
+            ". Warning: a host with an older agent still kills its workloads if it loses quorum, and its watchdog resets it"
         } else {
             ""
         };
         Ok(format!(
-            "no host is fenced automatically for {duration}. During that time, the workloads of a lost host stay stopped{warning}"
+            "no host is fenced automatically for {duration}. During that time, the workloads of a failed host do not fail over{warning}"
         ))
     }
 
@@ -369,7 +369,7 @@ impl Engine {
         }
 
         if self.is_disarmed() {
-            let message = "fencing is disarmed by an operator: workloads of a lost host stay stopped. To arm it, run `palisade arm`";
+            let message = "fencing is disarmed by an operator: the workloads of a failed host do not fail over. To arm it, run `palisade arm`";
             self.alarms.raise(&mut self.actions, AlarmCode::FencingDisarmed, message.to_owned());
         } else {
             self.alarms.clear(&mut self.actions, AlarmCode::FencingDisarmed);

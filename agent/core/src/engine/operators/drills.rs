@@ -55,7 +55,7 @@ impl Engine {
             .ok_or(RequestRefusedError::NotInElectorate)?;
         self.operator_state.budget_exemption = Some((target, self.now.after(duration)));
         self.save_state();
-        Ok(format!("for {duration}, a fence of {name} counts neither in the budget nor towards a quarantine"))
+        Ok(format!("for {duration}, fencing {name} does not count towards the fence budget or a quarantine"))
     }
 
     /// Whether a fence of `victim` would be part of a drill.

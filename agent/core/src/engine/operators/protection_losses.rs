@@ -104,7 +104,7 @@ impl Engine {
             return Vec::new();
         }
         vec![format!(
-            "for {duration}, lost hosts are not fenced, and their workloads stay stopped. To end this earlier, run `palisade arm`"
+            "for {duration}, unreachable hosts are not fenced, and their workloads do not fail over. To end this earlier, run `palisade arm`"
         )]
     }
 

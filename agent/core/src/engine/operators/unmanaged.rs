@@ -77,7 +77,7 @@ impl Engine {
         }
         if !self.is_running_somewhere(id) || self.workloads.desired_state().stopped.contains(id) {
             return Some(format!(
-                "workload {name} does not run, so no host can keep it for you: first run `palisade workload start {name}`"
+                "workload {name} does not run, so it cannot be left unmanaged: first run `palisade workload start {name}`"
             ));
         }
         if self.operator_state.admin_state.unmanaged_until.len() >= MAX_UNMANAGED {
@@ -107,7 +107,7 @@ impl Engine {
         let name = self.named_workload(id);
         Ok(if self.hears_older_agent(UNMANAGED_VERSION) && !self.unmanaged_workloads().is_empty() {
             format!(
-                "workload {name} is managed again only on this host, because another host runs an older agent. To tell all hosts, manage the other unmanaged workloads here too"
+                "workload {name} is managed again only on this host, because another host runs an older agent. To apply this on all hosts, manage the other unmanaged workloads here too"
             )
         } else {
             format!("workload {name} is managed. If it does not run, it starts")

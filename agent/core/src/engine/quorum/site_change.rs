@@ -81,7 +81,7 @@ impl Engine {
         let new_layout = new.site_layout();
         let change = &mut self.quorum.site_change;
         if change.former_layouts.len() >= MAX_FORMER_LAYOUTS && old_layout.differs_from(new_layout) {
-            return Err("the sites were changed too often while not all members had the same configuration: first give the present one to all hosts".to_owned());
+            return Err("the sites were changed too often while not all members had the same configuration: first push the current configuration to all hosts".to_owned());
         }
         change.note_layout(old_layout, new_layout, self.next_seq);
         Ok(())

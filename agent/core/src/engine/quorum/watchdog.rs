@@ -149,7 +149,7 @@ impl Engine {
                     &mut self.actions,
                     AlarmCode::WatchdogFailed,
                     format!(
-                        "the hardware watchdog is not armed, so nothing resets this host if it hangs: {error}"
+                        "the hardware watchdog is not active, so nothing resets this host if it hangs: {error}"
                     ),
                 );
             }

@@ -149,10 +149,10 @@ impl Engine {
                 )
             }
             ReplicaState::Usable => format!(
-                "the replica on {name} does not follow {here} yet. `palisade replica list` shows what it does"
+                "the replica on {name} does not follow {here} yet. Run `palisade replica list` to see its progress"
             ),
             ReplicaState::Partial | ReplicaState::Absent => format!(
-                "the replica on {name} has no complete data yet. `palisade replica list` shows whether it is being rebuilt"
+                "the replica on {name} is not complete yet. Run `palisade replica list` to see whether it is being rebuilt"
             ),
         }
     }
@@ -170,7 +170,7 @@ impl Engine {
             .iter()
             .find(|host| replica.lagging_standbys.contains(host) && !self.awaits_power_off(**host))?;
         Some(format!(
-            "writes to {} wait for the replica on {}, which does not follow. To go on without this replica, {}",
+            "writes to {} wait for the replica on {}, which is not replicating. To continue without this replica, {}",
             workload.name,
             self.host_name(*lagging_host),
             self.describe_pending_removal(id)
@@ -190,7 +190,7 @@ impl Engine {
         let name = self.host_name(member.host);
         if let Some(wait) = self.silent_standby_timeout(id, member) {
             return format!(
-                "{name} must be confirmed off or stay silent for {wait} (`standby_timeout`). No action is needed"
+                "{name} must be confirmed off or stay unreachable for {wait}. No action is needed"
             );
         }
         if self.recent_heartbeat_of(member).is_some() {

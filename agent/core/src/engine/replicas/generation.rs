@@ -87,7 +87,7 @@ impl Engine {
         }
         if !self.has_current_replica_notices(id) {
             return refused(format!(
-                "another host has news about its replica of {name}. Run the command again in a moment"
+                "the replica of {name} on another host has just changed. Run the command again in a moment"
             ));
         }
         Ok(())

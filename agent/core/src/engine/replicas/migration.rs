@@ -227,7 +227,7 @@ impl Engine {
     /// Kills the guest, even if it is still arriving. The driver then closes the replica.
     fn abort_arrival(&mut self, id: WorkloadId) {
         let detail =
-            "the live migration to this host is given up, and its replica of the disks is closed again"
+            "the live migration to this host was cancelled, and its replica of the disks is closed again"
                 .to_owned();
         self.record_workload_state(id, WorkloadState::Stopping, detail, None);
         self.kill_workload(id);

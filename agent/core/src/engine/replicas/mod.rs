@@ -292,7 +292,7 @@ impl Engine {
             let here = self.host_name(self.me.host);
             let there = self.host_name(primary.host);
             let message = format!(
-                "workload {name} has run on {here} while {there} went on with it. Both replicas are kept. Check its data"
+                "workload {name} has run on {here} while it also ran on {there}. Both replicas are kept. Check its data"
             );
             self.report_split_brain(Some(id), &message);
             self.workloads.disputed_workloads.insert(id);

@@ -30,7 +30,7 @@ impl Engine {
         let here = self.host_name(self.me.host).to_owned();
         if !self.has_current_replica_notices(id) {
             return refused(format!(
-                "another host has news about its replica of {name}. Run the command again in a moment"
+                "the replica of {name} on another host has just changed. Run the command again in a moment"
             ));
         }
         // The order is normally refused if another host is in sync, because that host could start without a
@@ -53,7 +53,7 @@ impl Engine {
                 return self.roll_back_to_superseded_data(id, nonce, operator);
             }
             return refused(format!(
-                "the replica of {name} on {other} is in sync, so nothing has to be lost. `palisade status` on {other} shows why {name} does not start there",
+                "the replica of {name} on {other} is in sync, so nothing has to be lost. Run `palisade status` on {other} to see why {name} does not start there",
                 other = self.host_name(member.host)
             ));
         }
@@ -68,7 +68,7 @@ impl Engine {
             None => return refused(format!("{here} has no replica of the data of {name}")),
             Some(_) if !lacks_writes => {
                 return refused(format!(
-                    "the replica of {name} on {here} is in sync, so nothing has to be lost. `palisade status` shows why {name} does not start"
+                    "the replica of {name} on {here} is in sync, so nothing has to be lost. Run `palisade status` to see why {name} does not start"
                 ));
             }
             Some(replica) => replica.accepted_loss = Some(nonce),
@@ -79,7 +79,7 @@ impl Engine {
             self.order_desired_state(id, true, operator);
         }
         Ok(format!(
-            "{name} may start on {here}, although the replica there may lack acknowledged writes. When the other replicas answer again, they follow this one, and keep aside what only they have"
+            "{name} may start on {here}, although the replica there may lack acknowledged writes. When the other replicas answer again, they follow this one, and set aside any writes that only they have"
         ))
     }
 
@@ -134,12 +134,12 @@ impl Engine {
         });
         let Some(primary) = primary else {
             return refused(format!(
-                "no other host accepts writes to {name} now, so there is no data to copy. `palisade status` shows the reason"
+                "no other host accepts writes to {name} now, so there is no data to copy. Run `palisade status` to see why"
             ));
         };
         self.actions.push_back(EngineAction::Replica { id, order: ReplicaOrder::Rebuild });
         Ok(format!(
-            "the replica of {name} on {here} is removed, and rebuilt from {}. `palisade replica list {name}` shows when it is in sync again",
+            "the replica of {name} on {here} is removed, and rebuilt from {}. Run `palisade replica list {name}` to see when it is in sync again",
             self.host_name(primary.host)
         ))
     }

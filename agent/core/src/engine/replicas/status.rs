@@ -110,7 +110,7 @@ impl Engine {
                 .map(|wait| wait.0),
             takeover_obstacle: if is_start_forbidden {
                 Some(format!(
-                    "the host cannot start this workload now. `palisade status` on {} says why",
+                    "the host cannot start this workload now. Run `palisade status` on {} to see why",
                     self.host_name(host)
                 ))
             } else {
@@ -173,7 +173,7 @@ impl Engine {
                 if hosts.iter().any(|host| !workload.hosts.contains(host)) =>
             {
                 format!(
-                    "{name} waits for {0}, which may have newer writes than the replica on {here}, and no longer stands in the workload's `hosts`. Add {0} there again, until {name} has started. If its data is lost for good, run {accept}",
+                    "{name} waits for {0}, which may have newer writes than the replica on {here}, and is no longer in the workload's `hosts`. Add {0} back until {name} has started. If its data is lost for good, run {accept}",
                     names(
                         &hosts.into_iter().filter(|host| !workload.hosts.contains(host)).collect::<Vec<_>>()
                     )
@@ -183,7 +183,7 @@ impl Engine {
                 if self.was_in_sync_with_absent_hosts(workload.id) =>
             {
                 format!(
-                    "{name} waits for {0}, which may have newer writes than the replica on {here}. Both were in sync when {here} last ran {name}, so nothing is missing unless {name} has run on {0} without {here} since. Start {0}, or repair the network to it. To go on without {0}, run {accept}",
+                    "{name} waits for {0}, which may have newer writes than the replica on {here}. Both were in sync when {here} last ran {name}, so nothing is missing unless {name} has run on {0} without {here} since. Start {0}, or repair the network to it. To continue without {0}, run {accept}",
                     names(&hosts)
                 )
             }
@@ -192,7 +192,7 @@ impl Engine {
                 names(&hosts)
             ),
             MissingWritesReason::NewerOnMembers(hosts) => format!(
-                "{0} has newer writes than the replica on {here}, and cannot start {name} now: see `palisade status` on {0}. To give up these writes, run {accept}",
+                "{0} has newer writes than the replica on {here}, and cannot start {name} now: see `palisade status` on {0}. To accept the loss of these writes, run {accept}",
                 names(&hosts)
             ),
             MissingWritesReason::DisksNotRead(hosts) => format!(
@@ -215,7 +215,7 @@ impl Engine {
             if let Some(fallback) = self.fallback_replica_host(workload) {
                 let there = self.host_name(fallback);
                 return format!(
-                    "the replica of {name} on {here} is not usable, and the replica on {there} may lack the last writes. To give up these writes, run `palisade workload start {name} --accept-loss` on {there}"
+                    "the replica of {name} on {here} is not usable, and the replica on {there} may lack the last writes. To accept the loss of these writes, run `palisade workload start {name} --accept-loss` on {there}"
                 );
             }
             if workload.parts.iter().any(|part| matches!(part.kind, PartKind::Postgres(_))) {
@@ -235,7 +235,7 @@ impl Engine {
             )
         } else {
             format!(
-                "{here} has no complete replica of the data of {name}, and waits for {other_names}, which no longer stands in the workload's `hosts`. Add {other_names} there again, until another replica is in sync"
+                "{here} has no complete replica of the data of {name}, and waits for {other_names}, which is no longer in the workload's `hosts`. Add {other_names} back until another replica is in sync"
             )
         }
     }
@@ -259,7 +259,7 @@ impl Engine {
     pub(super) fn describe_divergence(&self, workload: &Workload) -> String {
         let name = &workload.name;
         format!(
-            "the replicas of {name} have different writes, because two hosts have written without each other. Choose the data to keep: run `palisade workload stop {name}`, then `palisade workload start {name} --accept-loss` on the host that has this data"
+            "the replicas of {name} have different writes, because two hosts accepted writes independently. Choose the data to keep: run `palisade workload stop {name}`, then `palisade workload start {name} --accept-loss` on the host that has this data"
         )
     }
 

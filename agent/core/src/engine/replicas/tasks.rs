@@ -41,7 +41,7 @@ impl Engine {
         let phase = self.workloads.local_phases().get(&id).copied();
         if phase.is_some_and(|phase| phase != WorkloadPhase::Running) {
             return refused(format!(
-                "workload {name} is just starting or stopping. Repeat the command afterwards"
+                "workload {name} is starting or stopping. Repeat the command afterwards"
             ));
         }
         let outcome = match task {
@@ -73,7 +73,7 @@ impl Engine {
         let safety_evidence =
             self.restart_clearance(workload).ok_or_else(|| RequestRefusedError::ReplicaStateForbids {
                 reason: format!(
-                    "{here} could not start {name} again now. `palisade status` on {here} shows the reason"
+                    "{here} could not start {name} again now. Run `palisade status` on {here} to see why"
                 ),
             })?;
         self.record_restart_intent(workload.id, first_part, safety_evidence);

@@ -44,7 +44,7 @@ impl Engine {
         let workload = self.named_workload(id);
         let host = self.host_name(self.me.host);
         let message = format!(
-            "workload {workload} runs on {host} without the parts that were added: {error}. {host} tries again every minute. Repair the cause, or remove the part, before the workload has to move"
+            "workload {workload} runs on {host} without the parts that were added: {error}. {host} tries again every minute. Fix the cause, or remove the part, before the workload has to move"
         );
         self.alarms.raise(&mut self.actions, (id, AlarmCode::WorkloadFailed), message);
     }

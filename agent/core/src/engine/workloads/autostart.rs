@@ -21,9 +21,8 @@ impl Engine {
         }
         let workload = self.named_workload(id);
         let host = self.host_name(self.me.host);
-        let message = reason.map(|reason| {
-            format!("{host} does not start workload {workload} until this is repaired: {reason}")
-        });
+        let message = reason
+            .map(|reason| format!("{host} does not start workload {workload} until this is fixed: {reason}"));
         self.has_unsent_changes |= message.is_some() != self.may_start_by_itself(id);
         self.alarms.set(&mut self.actions, (id, AlarmCode::HostNotArmed), message);
     }

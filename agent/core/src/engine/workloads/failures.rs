@@ -95,12 +95,12 @@ impl Engine {
         let host = self.host_name(self.me.host);
         let backoff = backoff_after(count);
         let summary = match count {
-            1 => format!("workload {workload} failed on {host}, and does not start again there"),
+            1 => format!("workload {workload} failed on {host}, and is not restarted there"),
             _ => format!("workload {workload} failed {count} times on {host}"),
         };
         let message = format!(
             "{summary}: {error}. If no other host can run the workload, {host} tries again {backoff} after this \
-             failure. Repair the cause, then run `palisade workload start {workload}`"
+             failure. Fix the cause, then run `palisade workload start {workload}`"
         );
         self.alarms.raise(&mut self.actions, (id, AlarmCode::WorkloadFailed), message);
     }

@@ -391,7 +391,7 @@ impl Engine {
         let host = self.host_name(self.me.host);
         let needed_mib = self.memory_of_guest(workload).unwrap_or(0) / BYTES_PER_MIB;
         let message = format!(
-            "guest {name} waits for memory: {host} has too little left for its {needed_mib} MiB. Stop a less important guest. To overcommit memory, write `memory` for the host or the workload"
+            "guest {name} waits for memory: {host} has too little left for its {needed_mib} MiB. Stop a less important VM. To overcommit memory, set `memory` for the host or the workload"
         );
         self.alarms.raise(&mut self.actions, alarm, message);
     }
@@ -411,21 +411,23 @@ impl Engine {
         Some(match &pause.cause {
             GuestCondition::StorageFailed(error) => {
                 format!(
-                    "its storage has failed ({error}). The guest goes on by itself when the storage works and has room again"
+                    "its storage has failed ({error}). The VM resumes automatically when the storage works and has free space again"
                 )
             }
             GuestCondition::SelfSuspended => {
-                format!("its system has suspended itself. To wake it, run `virsh dompmwakeup {domain}`")
+                format!(
+                    "its operating system has suspended itself. To wake it, run `virsh dompmwakeup {domain}`"
+                )
             }
             GuestCondition::SavedToFile => format!(
-                "a person has saved its memory. To let it go on, run `virsh start {domain}`, or `virsh restore` after `virsh save`"
+                "its state was saved outside Palisade. To resume it, run `virsh start {domain}`, or `virsh restore` after `virsh save`"
             ),
             GuestCondition::PausedByHand
             | GuestCondition::Ordinary
             | GuestCondition::ShutDown
             | GuestCondition::MigratedAway
             | GuestCondition::Arrived => {
-                format!("a person or a program has paused it. To let it go on, run `virsh resume {domain}`")
+                format!("it was paused outside Palisade. To resume it, run `virsh resume {domain}`")
             }
         })
     }

@@ -260,7 +260,7 @@ impl Engine {
     fn reason_to_spare_host(&self, id: WorkloadId) -> Option<String> {
         if let Some(name) = self.reported_storage_fault(id).and_then(|fault| fault.unprotected_guest.as_ref())
         {
-            return Some(format!("that would end the unprotected guest {name}"));
+            return Some(format!("that would stop the unprotected VM {name}"));
         }
         let unmovable = self
             .working_workloads()
@@ -271,7 +271,7 @@ impl Engine {
     /// Moves the working workloads away. Once all are gone, withdraws from the cluster in order to be fenced.
     fn evacuate_and_withdraw(&mut self, hanging_guest: &Workload) {
         let reason = format!(
-            "{}, and only a fence ends the writes that this host still holds",
+            "{}, and only fencing can cancel this host's pending writes",
             self.describe_guest_storage_loss(hanging_guest)
         );
         let working: Vec<WorkloadId> = self.working_workloads().map(|workload| workload.id).collect();
@@ -322,10 +322,10 @@ impl Engine {
             String::new()
         } else if let Some(timeout) = self.cluster.fencing.storage_timeout {
             format!(
-                ". The guests without a disk fail over if this lasts for {timeout} while another host can read the storage"
+                ". The affected VMs fail over if this lasts for {timeout} while another host can read the storage"
             )
         } else {
-            ". The guests without a disk do not fail over, because `storage_timeout` is \"never\"".to_owned()
+            ". The affected VMs do not fail over, because `storage_timeout` is \"never\"".to_owned()
         };
         Some(format!("{summary}. Check the storage, and its mount or its paths on {host}{outlook}"))
     }
@@ -338,10 +338,10 @@ impl Engine {
 
         let mut affected = String::new();
         if let Some(names) = self.abbreviated_guest_list(&disrupted) {
-            affected += &format!(". Without a disk there: {names}");
+            affected += &format!(". VMs that have lost a disk: {names}");
         }
         if let Some(names) = self.abbreviated_guest_list(&unstartable) {
-            affected += &format!(". Cannot start there: {names}");
+            affected += &format!(". VMs that cannot start there: {names}");
         }
         let host = self.host_name(self.me.host);
         Some(format!("{host} cannot read the storage {storage}: {}{affected}", worst_fault.reason))

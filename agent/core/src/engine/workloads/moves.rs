@@ -150,7 +150,7 @@ impl Engine {
                 let name = &workload.name;
                 let lost_host = self.host_name(*lost_host);
                 let reason = format!(
-                    "{lost_host} is lost, and no other host can start {name} until {lost_host} is back or confirmed off"
+                    "{lost_host} is unreachable, and no other host can start {name} until {lost_host} is back or confirmed off"
                 );
                 return Err(RequestRefusedError::NoDestination { reason });
             }

@@ -82,7 +82,7 @@ impl Engine {
         }
         match self.quorum.view().iter().find(|member| self.is_busy_with_workload(**member, workload.id)) {
             Some(member) => format!(
-                "workload {name} is just starting or stopping on {}. Repeat the command afterwards",
+                "workload {name} is starting or stopping on {}. Repeat the command afterwards",
                 self.host_name(member.host)
             ),
             None => format!("workload {name} runs nowhere: see `palisade status`"),
@@ -97,7 +97,7 @@ impl Engine {
         if let Some(dependency) = self.unmet_dependency(workload) {
             let dependency = self.named_workload(dependency);
             return format!(
-                "workload {} runs nowhere: it waits for workload {dependency}, which is not running. `palisade why {dependency}` shows the reason",
+                "workload {} runs nowhere: it waits for workload {dependency}, which is not running. Run `palisade why {dependency}` to see why",
                 workload.name
             );
         }
@@ -137,7 +137,7 @@ impl Engine {
             return format!("{host_name} runs another workload with the same `anti_affinity`");
         }
         if member != self.me {
-            return format!("{host_name} cannot start it: see `palisade status` on {host_name}");
+            return format!("{host_name} cannot start it");
         }
 
         // The remaining reasons are known only for this host.
@@ -152,7 +152,7 @@ impl Engine {
         } else if self.has_failed_too_often(workload.id) {
             format!("it has failed too often on {host_name}")
         } else {
-            format!("{host_name} cannot start it: see the other alarms of {host_name}")
+            format!("{host_name} cannot start it")
         }
     }
 }

@@ -406,7 +406,7 @@ impl Engine {
         if !is_still_down {
             return None;
         }
-        Some(format!("workload {} runs nowhere yet: a host starts it", workload.name))
+        Some(format!("workload {} runs nowhere yet: a host is starting it", workload.name))
     }
 
     /// Returns the text of the alarm if the workload cannot start because one of `unfenced_hosts` may still

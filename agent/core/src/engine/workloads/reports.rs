@@ -209,7 +209,7 @@ impl Engine {
         let workload = self.named_workload(id);
         let host = self.host_name(self.me.host);
         let message = format!(
-            "workload {workload} cannot be killed on {host}: {error}. The agent keeps trying, and the workload starts again as soon as it has stopped. If it does not stop, reboot {host}"
+            "workload {workload} may still be running on {host}, because it cannot be killed: {error}. The agent keeps trying, and no host starts the workload until it has stopped. To let it move, reboot {host}, or run `palisade fence {host}` on another host"
         );
         self.alarms.raise(&mut self.actions, (id, AlarmCode::WorkloadNotKilled), message);
     }
@@ -338,7 +338,7 @@ impl Engine {
             let workload = self.named_workload(id);
             let host = self.host_name(self.me.host);
             message = Some(format!(
-                "the state of workload {workload} on {host} is unknown: {error}. {host} cannot start it until the cause is repaired"
+                "the state of workload {workload} on {host} is unknown: {error}. {host} cannot start it until the cause is fixed"
             ));
         }
 

@@ -141,7 +141,7 @@ impl Engine {
                 let workload = self.named_workload(id);
                 let host = self.host_name(self.me.host);
                 let message = format!(
-                    "cannot check whether workload {workload} answers on {host}: {error}. Correct `check` in the configuration, or what it needs on {host}"
+                    "cannot check whether workload {workload} answers on {host}: {error}. Correct `check` in the configuration, or install what it needs on {host}"
                 );
                 self.alarms.raise(&mut self.actions, alarm, message);
             }
@@ -318,7 +318,7 @@ impl Engine {
         let workload = self.named_workload(hung.id);
         let host = self.host_name(self.me.host);
         let message = format!(
-            "workload {workload} runs on {host}, but does not answer, and no other host can take it over: {}. Look for the cause in the service, or correct `check` in the configuration",
+            "workload {workload} runs on {host}, but does not answer, and no other host can take it over: {}. Check the service's log, or correct `check` in the configuration",
             hung.error
         );
         self.alarms.raise(&mut self.actions, (hung.id, AlarmCode::CheckFailed), message);

@@ -138,7 +138,7 @@ impl Forecast {
             VoteSufficiency::WitnessFails(_)
             | VoteSufficiency::WitnessUnreported(_)
             | VoteSufficiency::TooFew(_) => Some(format!(
-                "the cluster would lose its quorum without {}, and every workload would stop: {}",
+                "the cluster would lose quorum without {}, and every workload would stop: {}",
                 join_with_and(&self.departing_hosts),
                 self.describe_quorum()
             )),
@@ -157,7 +157,7 @@ impl Forecast {
             VoteSufficiency::WitnessFails(_)
             | VoteSufficiency::WitnessUnreported(_)
             | VoteSufficiency::TooFew(_) => Some(format!(
-                "the cluster loses its quorum until {} is confirmed off: {}. If that fails or is slow, all workloads may stop",
+                "the cluster loses quorum until {} is confirmed off: {}. If that fails or is slow, all workloads may stop",
                 join_with_and(&self.departing_hosts),
                 self.describe_quorum()
             )),
@@ -232,38 +232,35 @@ impl Forecast {
         let survivors = join_with_and(&self.quorum.survivors);
         match &self.quorum.votes {
             VoteSufficiency::Unaffected => {
-                format!("the other hosts do not count on {}", join_with_and(&self.departing_hosts))
+                format!("the other hosts do not need the vote of {}", join_with_and(&self.departing_hosts))
             }
-            VoteSufficiency::Enough => format!("the votes of {survivors} are a quorum"),
+            VoteSufficiency::Enough => format!("the votes of {survivors} are enough for quorum"),
             VoteSufficiency::WithWitness => {
-                format!("the votes of {survivors} and of the witness are a quorum")
+                format!("the votes of {survivors} and of the witness are enough for quorum")
             }
             VoteSufficiency::WitnessFails(hosts) => format!(
                 "the witness does not answer {}, or cannot vote there. Check the witness, its broker and the network",
                 join_with_and(hosts)
             ),
             VoteSufficiency::WitnessUnreported(hosts) => format!(
-                "a quorum needs the witness, and no status of {} shows that it answers there. Check that TCP reaches the agents on their `links`",
+                "quorum depends on the witness, and {} has not reported whether it reaches the witness. Check that the agents can reach each other over TCP on their `links`",
                 join_with_and(hosts)
             ),
             VoteSufficiency::TooFew(_) if self.quorum.survivors.is_empty() => {
                 "no other host is a member".to_owned()
             }
             VoteSufficiency::TooFew(needed) => {
-                format!(
-                    "{} of the {needed} hosts that a quorum needs are connected",
-                    self.quorum.survivors.len()
-                )
+                format!("only {} of the {needed} required hosts would be left", self.quorum.survivors.len())
             }
             VoteSufficiency::AskedHostNotQuorate(host) => format!(
-                "{host} has no quorum, so it does not know what the other hosts can take over. Ask on a host that has one"
+                "{host} has no quorum, so it does not know what the other hosts can take over. Run the command on a host that has quorum"
             ),
         }
     }
 
     fn describe_proof(&self) -> String {
         if self.fences.is_empty() {
-            return format!("no proof is needed for {}", join_with_and(&self.departing_hosts));
+            return format!("{} does not need to be fenced", join_with_and(&self.departing_hosts));
         }
         let is_power_outage = self.departure == DepartureKind::PowerOutage;
 
@@ -272,7 +269,7 @@ impl Forecast {
             let hosts = join_with_and(&unconfirmed_hosts);
             if is_power_outage {
                 return format!(
-                    "no watchdog is known to reset {hosts}, so an operator would have to run `palisade confirm`. Each host needs an armed [watchdog] with `runs_while_frozen = true`"
+                    "no watchdog is known to reset {hosts}, so an operator would have to run `palisade confirm`. Each host needs an active [watchdog] with `runs_while_frozen = true`"
                 );
             }
             let reasons: Vec<String> = self.failing_fences().map(FenceForecast::describe).collect();
@@ -296,7 +293,7 @@ impl Forecast {
         let effect = match self.quorum.survivors.as_slice() {
             [survivor] => format!("{survivor} is the only host left. If it fails too, every workload stops"),
             survivors => format!(
-                "no other host may fail. If one of {} does, no host has a quorum, and no workload is started elsewhere",
+                "no other host may fail. If one of {} does, the cluster loses quorum, and no workload fails over",
                 survivors.join(", ")
             ),
         };
@@ -311,23 +308,23 @@ impl Forecast {
     pub(in crate::status) fn describe_concern(&self, concern: &ClusterConcern) -> String {
         let until = self.describe_outage_duration();
         match concern {
-            ClusterConcern::AlreadyOut(host) => format!("{host} runs no workloads, and the others do not count on it"),
+            ClusterConcern::AlreadyOut(host) => format!("{host} runs no workloads, and the other hosts do not need its vote"),
             ClusterConcern::NotMember(host) => format!(
-                "{host} is not a member, and may still run workloads. `palisade why {host}` shows what happened to it"
+                "{host} is not a member, and may still run workloads. Run `palisade why {host}` to see what happened"
             ),
             ClusterConcern::LostHostUnconfirmed(host) => {
-                format!("{host} is lost and not confirmed off. `palisade why {host}` shows what happens to it")
+                format!("{host} is unreachable and not confirmed off. Run `palisade why {host}` for details")
             }
             ClusterConcern::HostUnsettled(host) => format!(
-                "{host} is joining, leaving or restarting, or does not reach all members. Ask again when `palisade status` shows no change"
+                "{host} is joining, leaving or restarting, or does not reach all members. Try again when the cluster has settled"
             ),
             ClusterConcern::ConfigurationsDiffer => {
                 "the hosts have different configurations. Run `palisade push` on the host that has the right one".to_owned()
             }
             ClusterConcern::GraceTooShort => {
-                "the other hosts may kill their workloads before they have a quorum again. Make `grace` in [timing] longer".to_owned()
+                "the other hosts may kill their workloads before they regain quorum. Increase `grace` in [timing]".to_owned()
             }
-            ClusterConcern::WorkloadDown(workload) => format!("{workload} is down or does not answer. `palisade status` shows why"),
+            ClusterConcern::WorkloadDown(workload) => format!("{workload} is down or does not answer. Run `palisade status` to see why"),
             ClusterConcern::WritesWouldBlock(workload) => format!("writes to {workload} wait {until}, because of `synchronous_strict`"),
             ClusterConcern::NeedsDepartingDisk(workload) => format!(
                 "{workload} fails {until}, because it uses the disk of {} in place of its own, which has failed",
@@ -343,7 +340,7 @@ impl Forecast {
             }
             ClusterConcern::CannotRejoin(alarm) => alarm.clone(),
             ClusterConcern::HostUnreported(host) => format!(
-                "{host} has not reported whether it could join again. Check that TCP reaches its agent on its `links`"
+                "{host} has not reported whether it could join again. Check that its agent is reachable over TCP on its `links`"
             ),
         }
     }
@@ -385,7 +382,7 @@ impl WorkloadForecast {
         match (&self.problem, &self.fate) {
             (Some(reason), _) => reason.clone(),
             (None, WorkloadFate::StartsWithLoss(ms)) => {
-                format!("starts on {host}, and may lose the writes of {}", Duration(*ms))
+                format!("starts on {host}, and may lose the last {} of writes", Duration(*ms))
             }
             (None, _) => format!("starts on {host}"),
         }
@@ -408,9 +405,13 @@ impl FenceForecast {
             }
             Some(FenceObstacle::ShadowMode) => "fencing is in shadow mode".to_owned(),
             Some(FenceObstacle::Disarmed) => "fencing is disarmed. To arm it, run `palisade arm`".to_owned(),
-            Some(FenceObstacle::BudgetSpent) => {
-                "the fence budget is spent until `budget_window` has passed".to_owned()
-            }
+            Some(FenceObstacle::BudgetSpent) => match self.budget_free_in_ms {
+                Some(ms) => format!(
+                    "automatic fencing is paused for another {} min, because a host was fenced recently",
+                    ms.div_ceil(60_000)
+                ),
+                None => "automatic fencing would exceed `budget` in [fencing]".to_owned(),
+            },
             Some(FenceObstacle::JournalFailed) => {
                 format!("{fencing_host} cannot write its audit log, so it fences no host")
             }
@@ -418,7 +419,7 @@ impl FenceForecast {
                 format!("{fencing_host} has not reported whether it reaches the fence devices of {host}")
             }
             Some(FenceObstacle::DeviceUntested(device)) => {
-                format!("{fencing_host} has not tested the fence device {device} lately")
+                format!("{fencing_host} has not tested fence device {device} recently")
             }
             Some(FenceObstacle::DeviceFailedTest(device)) => {
                 format!(
@@ -450,7 +451,9 @@ impl TakeoverObstacle {
     pub(in crate::status) fn describe(&self, host: &str) -> String {
         match self {
             Self::KeptAtSite(site) => {
-                format!("{host} takes it only after `palisade site away {site}`, because of `other_site`")
+                format!(
+                    "{host} is at the other site, and takes it over only after `palisade site away {site}`"
+                )
             }
             Self::Maintenance => format!("{host} is in maintenance"),
             Self::NotMember => format!("{host} is not a member"),
@@ -460,7 +463,7 @@ impl TakeoverObstacle {
             Self::TakeoverFails(reason) => format!("{host} cannot take over ({reason})"),
             Self::ReplicaUnreported => format!("{host} has not reported whether it can take over"),
             Self::BeyondMaxLoss(ms) => format!(
-                "{host} could lack the writes of {} s by the time of the proof, which is more than `max_loss`",
+                "{host} could be missing {} s of writes by the time of the failover, which is more than `max_loss`",
                 ms.div_ceil(1000)
             ),
         }
@@ -473,11 +476,11 @@ impl TakeoverObstacle {
             }
             Self::Maintenance => format!("First end its maintenance with `palisade maintenance off {host}`"),
             Self::NotMember => {
-                format!("First repair {host}. `palisade why {host}` shows what happened to it")
+                format!("First repair {host}. Run `palisade why {host}` to see what happened")
             }
             Self::Drained => format!("First end its drain with `palisade host undrain {host}`"),
             Self::Refuses(_) | Self::TakeoverFails(_) | Self::ReplicaUnreported => {
-                format!("`palisade status` on {host} shows more")
+                format!("Run `palisade status` on {host} for details")
             }
         }
     }
@@ -492,16 +495,16 @@ impl StartRefusal {
             Self::MayStartWithoutAgent => "may start it without the agent, such as at boot",
             Self::JournalFailed => "cannot write its audit log",
             Self::Drained => "is drained",
-            Self::ProbeNotHealthy => "has a health probe that does not pass",
-            Self::StorageNotHealthy => "lacks a storage of it",
+            Self::ProbeNotHealthy => "has a failing health probe",
+            Self::StorageNotHealthy => "cannot access storage that it needs",
             Self::Unmanaged => "leaves it alone, because it is unmanaged",
             Self::UnsafeConfiguration => "holds it back because of an unsafe setting",
             Self::StateUnknown => "cannot find out whether it runs there",
             Self::ReplicaOutOfSync => "has no in-sync replica",
             Self::NoReadableReplica => "has no replica that is recent enough for `reads_from`",
-            Self::FailedTooOften => "has failed too often to run it",
+            Self::FailedTooOften => "has failed to run it too many times",
             Self::MissingPrerequisite => "lacks something that it needs",
-            Self::GuestNeedsUnknown => "has not read yet what it needs",
+            Self::GuestNeedsUnknown => "has not checked its requirements yet",
             Self::LacksMemory => "has too little memory left for it",
             Self::Other => "cannot run it now",
         }
