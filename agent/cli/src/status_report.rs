@@ -13,11 +13,12 @@ use palisade_client::status::{
     CheckState, FencePathStatus, HostState, HostStatus, Status, WorkloadStatus, join_with_or,
 };
 use palisade_client::verdict::{
-    ClusterCondition, ClusterVerdict, Problem, StatusWithVerdict, candidate_hosts, describe_coverage,
-    describe_unhealthy_probe, no_watchdog_note,
+    ClusterCondition, ClusterVerdict, Problem, REMEDY_LABEL, StatusWithVerdict, candidate_hosts,
+    describe_coverage, describe_unhealthy_probe, no_watchdog_note,
 };
 use palisade_client::versions;
 use palisade_core::health::ProbeVerdict;
+use palisade_core::record::AlarmCode;
 
 use crate::command::{CommandError, format_ago, format_duration, format_table, print};
 use crate::{agent_socket, running_restores};
@@ -93,12 +94,7 @@ fn render(status: &Status, verdict: &ClusterVerdict, now: SystemTime) -> String 
     text.push_str(&replicas::format_replicas(status));
     text.push_str(&format_fence_devices(status));
     text.push_str(&format_witness(status));
-    text.extend(
-        status
-            .outage_tolerance
-            .as_ref()
-            .map(|tolerance| format!("this cluster bears {}\n", tolerance.description)),
-    );
+    text.extend(status.outage_tolerance.as_ref().map(|tolerance| format!("{}\n", tolerance.description)));
     text.extend(no_watchdog_note(status).map(|note| format!("Note: {note}\n")));
     text.extend(
         status.unprotected_by_host().filter_map(|on| on.warning(None)).map(|note| format!("Note: {note}\n")),
@@ -137,48 +133,47 @@ pub(crate) fn verdict_lines(
     lines
 }
 
+/// Returns the lines of one entry: the problem and its causes, then the remedy, then everything else.
 fn describe_problem(problem: &Problem, now: SystemTime) -> Vec<String> {
-    let Problem {
-        condition,
-        planned,
-        description,
-        duration_ms,
-        reason,
-        cluster_response,
-        remedy,
-        consequences,
-        ..
-    } = problem;
-    let duration = duration_ms.map(|ms| format_duration_and_start(ms, now));
+    let Problem { description, reason, cluster_response, .. } = problem;
+    let duration = problem.duration_ms.map(|ms| format_duration_and_start(ms, now));
     let code = format_code(problem);
-    let details = [reason, cluster_response, remedy].into_iter().flatten();
-    let mut lines = match condition {
-        ClusterCondition::Down => {
-            let first = format!(
-                "{description}{}{code}",
-                duration.map(|duration| format!(" {duration}")).unwrap_or_default()
-            );
-            [first].into_iter().chain(details.map(|line| format!("  {line}"))).collect()
-        }
-        ClusterCondition::Alarm | ClusterCondition::Well => {
-            let duration = duration.map(|duration| format!(" ({duration})")).unwrap_or_default();
-            let details: String = details.map(|sentence| format!(". {sentence}")).collect();
-            vec![format!(
-                "{}: {description}{details}{duration}{code}",
-                if *planned { "PLANNED" } else { "ALARM" }
-            )]
-        }
-    };
-    lines.extend(consequences.iter().map(|consequence| {
-        format!("  As a result: {}{}", consequence.description, format_code(consequence))
-    }));
+    let is_outage = problem.condition == ClusterCondition::Down;
+
+    let mut lines = Vec::new();
+    if is_outage {
+        let duration = duration.map(|duration| format!(" {duration}")).unwrap_or_default();
+        lines.push(format!("{description}{duration}{code}"));
+        lines.extend(reason.iter().map(|reason| format!("  {reason}")));
+    } else {
+        let label = if problem.planned { "PLANNED" } else { "ALARM" };
+        let sentences: Vec<&str> =
+            [description].into_iter().chain(reason).chain(cluster_response).map(String::as_str).collect();
+        let duration = duration.map(|duration| format!(" ({duration})")).unwrap_or_default();
+        lines.push(format!("{label}: {}{duration}{code}", sentences.join(". ")));
+    }
+
+    let (effects, other_causes): (Vec<&Problem>, Vec<&Problem>) =
+        problem.shown_consequences().partition(|other| other.code == Some(AlarmCode::HostLossNotCovered));
+    for cause in other_causes {
+        lines.push(format!("  {}{}", cause.description, format_code(cause)));
+    }
+    if let Some(remedy) = &problem.remedy {
+        lines.push(format!("  {REMEDY_LABEL}{remedy}"));
+    }
+    if is_outage && let Some(response) = cluster_response {
+        lines.push(format!("  {response}"));
+    }
+    for effect in effects {
+        lines.push(format!("  As a result: {}{}", effect.description, format_code(effect)));
+    }
     lines
 }
 
 /// Returns the alarm's code, like ` [host_drained]`, under which the manual explains it. The code goes at the
 /// end of the line, because scripts match on `ALARM: ` and the words that follow.
 fn format_code(problem: &Problem) -> String {
-    let name = problem.code.and_then(|code| serde_json::to_string(&code).ok());
+    let name = problem.shown_code().and_then(|code| serde_json::to_string(&code).ok());
     name.map(|name| format!(" [{}]", name.trim_matches('"'))).unwrap_or_default()
 }
 
@@ -294,7 +289,7 @@ pub(crate) fn describe_placement(status: &Status, workload: &WorkloadStatus) -> 
         return if previous_hosts.is_empty() {
             list_or_none(&previous_hosts)
         } else {
-            format!("perhaps still on {}", previous_hosts.join(", "))
+            format!("may still be running on {}", join_with_or(&previous_hosts))
         };
     }
     let with_state_suffix = |host: &String| {
@@ -370,7 +365,7 @@ mod tests {
                 { "name": "a", "id": 0, "state": "member", "incarnation": null, "heard_ms": 0, "health": "healthy" },
                 { "name": "b", "id": 1, "state": "suspect", "incarnation": null, "heard_ms": 360_000, "health": null,
                   "last_ran": ["db"], "next_fence_ms": 21_000,
-                  "unproven": "Once you are sure that b is off, run `palisade confirm b --checked TEXT`" },
+                  "unproven": "bmc-b does not answer. Make sure that b has no power, then run `palisade confirm b --checked TEXT`" },
                 { "name": "c", "id": 2, "state": "member", "incarnation": null, "heard_ms": 90, "health": "degraded" },
                 { "name": "d", "id": 3, "state": "member", "incarnation": null, "heard_ms": 90, "health": "healthy",
                   "needs_attention": true, "drained": true, "drained_for_ms": 180_000_000 },
@@ -390,7 +385,7 @@ mod tests {
             "witness": { "configured": true, "proven_ms": null, "granting": false, "awaited_ms": 61000 },
             "fence_paths": [{ "device": "bmc-b", "fences": "b", "proven_ms": 12345, "tested_ms": 9_000, "error": "no answer" }],
             "not_armed": ["watchdog: /dev/watchdog0 is missing"],
-            "bears": { "cable_ms": 10_000, "network_ms": null, "words": "a pulled cable for 10s" },
+            "bears": { "cable_ms": 10_000, "network_ms": null, "words": "A host may be unreachable for 10s before it is fenced" },
             "journal": { "ok": false, "error": "no space" },
             "alarms": ["workload vm runs nowhere: no host that may run it can", "d is drained"],
             "alarm_codes": [{ "code": "runs_nowhere", "about": { "workload": "vm" } },
@@ -402,20 +397,25 @@ mod tests {
             "\
 DOWN: db, web, vm
 db is down for 6 min, since 00:47:20 UTC
-  b is lost, and db may still be running there. No other host starts db before it is confirmed off
-  The next attempt to fence b follows in 21.0 s. When b is off, these workloads can start: db on a or c
-  Once you are sure that b is off, run `palisade confirm b --checked TEXT`
+  b is unreachable, and db may still be running there. The failover has to wait until b is confirmed off. bmc-b does not answer
+  What to do: Make sure that b has no power, then run `palisade confirm b --checked TEXT`
+  The next attempt to fence b is in 21.0 s. When b is off, these workloads can start: db on a or c
 web is down
-  web starts on c
+  What to do: No action is needed yet. If this lasts, run `palisade why web`
+  web is starting on c
 vm is down
   workload vm runs nowhere: no host that may run it can
+  What to do: Run `palisade why vm` to see what happened
 ALARM: the audit log cannot be written, so this host cannot fence others: no space
 ALARM: this host takes over no workloads: watchdog: /dev/watchdog0 is missing
-ALARM: the witness does not answer: check the witness, its broker and the network
+ALARM: the witness does not answer
+  What to do: Check the witness, its broker and the network
 ALARM: wiki did not answer its last check: the tcp check failed: no answer
-ALARM: c and d report problems: run `palisade status` on these hosts
+ALARM: c and d report problems
+  What to do: Run `palisade status` on these hosts
 PLANNED: d is drained (for 2 days, since 2026-11-27 UTC) [host_drained]
-PLANNED: log is stopped. To start it, run `palisade workload start log`
+PLANNED: log is stopped
+  What to do: To start it, run `palisade workload start log`
 
 cluster `edge-a`, seen by host `a`
 quorate, member; coordinator a
@@ -427,21 +427,21 @@ ID  HOST  STATE                       LAST SEEN  HEALTH
 2   c     member                      90 ms ago  degraded
 3   d     member, drained for 2 days  90 ms ago  healthy
 
-ID  WORKLOAD  DESIRED  RUNS ON             FAILOVER TARGET  THIS HOST
-1   db        running  perhaps still on b  a, c             stopped
-2   web       running  c (starting)        unknown          stopped
-3   log       stopped  c (not running)     none             stopped
-4   vm        running  none                unknown          starting part 2 (address)
-5   shop      running  a                   unknown          running, answers
-6   wiki      running  a                   unknown          running, does not answer
+ID  WORKLOAD  DESIRED  RUNS ON                    FAILOVER TARGET  THIS HOST
+1   db        running  may still be running on b  a, c             stopped
+2   web       running  c (starting)               unknown          stopped
+3   log       stopped  c (not running)            none             stopped
+4   vm        running  none                       unknown          starting part 2 (address)
+5   shop      running  a                          unknown          running, answers
+6   wiki      running  a                          unknown          running, does not answer
 last failure of vm on this host: part 2 (address) has stopped (failure 1)
 
 DEVICE  FENCES  LAST WORKED  ERROR
 bmc-b   b       12.3 s ago   no answer (9.0 s ago)
 
 witness: NO ANSWER for 1 min
-this cluster bears a pulled cable for 10s
-Note: No hardware watchdog is armed on a, c and d. If such a host and its fence devices lose their power together, as by a pulled cord, its workloads wait until an operator runs `palisade confirm`
+A host may be unreachable for 10s before it is fenced
+Note: No hardware watchdog is active on a, c and d. If such a host and its fence devices lose power together, its workloads wait until an operator runs `palisade confirm`
 "
         );
     }

@@ -31,7 +31,7 @@ pub fn request_forecast(
 ) -> Result<Forecast, String> {
     routes::forecast(hosts, departure).send(socket).map_err(|error| {
         if error.is_unknown_route() || matches!(error, AgentError::Refused { status: BAD_REQUEST_STATUS, .. }) {
-            return "the agent on this host is of an earlier release, and gives no forecast. Run `systemctl restart palisade`".to_owned();
+            return "the agent on this host is from an earlier release, and cannot make a forecast. Run `systemctl restart palisade`".to_owned();
         }
         error.to_string()
     })

@@ -186,7 +186,7 @@ impl fmt::Display for NewerFormatError {
         let Self { found, known } = self;
         write!(
             f,
-            "a later release of Palisade has written it (format {found}, and this release reads up to format {known}). Upgrade Palisade on this host"
+            "it was written by a later release of Palisade (format {found}, and this release reads up to format {known}). Upgrade Palisade on this host"
         )
     }
 }

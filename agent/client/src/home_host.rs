@@ -53,7 +53,7 @@ pub fn failback_obstacle(status: &Status, state: &WorkloadStatus, home: &str) ->
     if replica.is_some_and(|replica| !replica.is_in_sync) {
         Some(format!("the replica on {home} is not in sync yet"))
     } else {
-        Some(format!("{home} cannot run it now. `palisade status` on {home} shows why"))
+        Some(format!("{home} cannot run it now. Run `palisade status` on {home} to see why"))
     }
 }
 

@@ -25,7 +25,7 @@ const MAX_AGE: Duration = Duration::from_secs(600);
 /// The placeholder for an unknown incarnation.
 pub const UNKNOWN_INCARNATION: &str = "-";
 /// Part of the warning that is shown before an operator makes a statement.
-pub const SILENCE_WARNING: &str = "Silence does not show that a host is off: a host that is cut off from the network may keep its workloads running.";
+pub const SILENCE_WARNING: &str = "An unreachable host is not necessarily off: a host that is cut off from the network may keep its workloads running.";
 const TITLE: &str = "palisade statement, version 1";
 const ASSERTION: &str = "this host is dead and can do no more harm";
 /// `MAGIC_PREAMBLE` in PROTOCOL.sshsig.
@@ -214,7 +214,7 @@ pub fn verify_signer<'a>(
     }
     let signed_data = signed_data(namespace, fields.hash_algorithm, text)?;
     let key = ed25519_payload(fields.public_key)
-        .ok_or(invalid("the key is not an Ed25519 key. Make one with `ssh-keygen -t ed25519`"))?;
+        .ok_or(invalid("the key is not an Ed25519 key. Create one with `ssh-keygen -t ed25519`"))?;
     let signature =
         ed25519_payload(fields.signature).ok_or(invalid("the signature is not an Ed25519 signature"))?;
 
@@ -401,7 +401,7 @@ mod tests {
         let invalid_signature = |what| Err(StatementError::InvalidSignature { what });
         assert_eq!(
             verify_signer(STATEMENT_NAMESPACE, &known_operators, TEXT, &signature_by("old")),
-            invalid_signature("the key is not an Ed25519 key. Make one with `ssh-keygen -t ed25519`")
+            invalid_signature("the key is not an Ed25519 key. Create one with `ssh-keygen -t ed25519`")
         );
         let git_signature = sign(&dir, "anna", "git", TEXT);
         assert_eq!(

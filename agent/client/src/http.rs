@@ -70,7 +70,7 @@ impl fmt::Display for ClientError {
             Self::Malformed { path } => {
                 write!(
                     f,
-                    "{}: no valid answer. The agent has just ended, or another program listens here. See `journalctl -u palisade` and `ss -xlp`",
+                    "{}: no valid answer. The agent has just exited, or another program is listening on this socket. See `journalctl -u palisade` and `ss -xlp`",
                     path.display()
                 )
             }

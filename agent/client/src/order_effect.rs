@@ -272,7 +272,7 @@ impl<'a> OrderEffect<'a> {
         if let Self::Moved { workload: name, .. } = self {
             let reason = status.workload_named(name)?.guest.as_ref()?.move_failure.as_ref()?;
             return Some(format!(
-                "guest {name} was not moved, and goes on running on {host}: {reason}. Repair the cause, or add --restart to accept a restart of the guest"
+                "guest {name} was not moved, and is still running on {host}: {reason}. Fix the cause, or add --restart to accept a restart of the guest"
             ));
         }
         let failures: Vec<&str> = status
@@ -466,7 +466,10 @@ fn stop_progress(status: &Status, name: &str) -> EffectProgress {
     };
     let lost_host = lost_hosts(status).find(|host| host.last_workloads.contains(&workload.name));
     if !workload.busy_hosts.is_empty() {
-        EffectProgress::Pending(format!("workload {name} still stops on {}", workload.busy_hosts.join(", ")))
+        EffectProgress::Pending(format!(
+            "workload {name} is still stopping on {}",
+            workload.busy_hosts.join(", ")
+        ))
     } else if workload.desired != DesiredState::Stopped {
         EffectProgress::Pending(format!("workload {name} is still set to run"))
     } else if let Some(HostStatus { name: host, .. }) = lost_host {

@@ -79,19 +79,19 @@ impl From<&Plan> for PrintablePlan {
 }
 
 fn warning(step: &PlanStep) -> Option<String> {
-    let old_data_note = "The present data is renamed, and stays on the disk.";
+    let old_data_note = "The current data is renamed, and stays on the disk.";
     Some(match step {
         PlanStep::PowerOff => {
             "This stops all workloads, and shuts down all hosts. The web UI goes down with them.".to_owned()
         }
         PlanStep::Restore(name) => {
             format!(
-                "This stops the workload, and replaces its live data by the newest data of backup {name}. {old_data_note}"
+                "This stops the workload, and replaces its live data with the newest data of backup {name}. {old_data_note}"
             )
         }
         PlanStep::RestoreChosen(name) => {
             format!(
-                "This stops the workload, and replaces its live data by the chosen data of backup {name}. {old_data_note}"
+                "This stops the workload, and replaces its live data with the chosen data of backup {name}. {old_data_note}"
             )
         }
         PlanStep::Stop(name) => format!("This stops workload {name}."),

@@ -141,7 +141,7 @@ fn quorum_part(status: &Status) -> Part {
 
 fn quorum_margin_part(status: &Status) -> Part {
     Part::from_condition("quorum_margin", 15, status.quorum_margin() >= 1, || {
-        "if one more host is lost, the cluster loses its quorum".to_owned()
+        "if another host fails, the cluster loses quorum".to_owned()
     })
 }
 

@@ -390,7 +390,7 @@ impl fmt::Display for AgentError {
                 "the agent's answer cannot be read: {source}. If Palisade was upgraded, run `systemctl restart palisade`"
             ),
             Self::NotForwarded => f.write_str(
-                "the agent of this host is older than this command: run `systemctl restart palisade`",
+                "the agent on this host is older than this command: run `systemctl restart palisade`",
             ),
         }
     }

@@ -140,7 +140,10 @@ impl fmt::Display for TokenError {
         match self {
             Self::Unknown => f.write_str("this token is not known, or was revoked"),
             Self::Expired { name } => {
-                write!(f, "this token has expired. Root makes a new one with `palisade web token {name}`")
+                write!(
+                    f,
+                    "this token has expired. To create a new one, run `palisade web token {name}` as root"
+                )
             }
         }
     }
@@ -162,12 +165,12 @@ impl TokenStore {
             && format > FORMAT
         {
             return Err(format!(
-                "{}: a later release of Palisade has written it (format {format}, and this release reads up to format {FORMAT}). Upgrade Palisade on this host",
+                "{}: it was written by a later release of Palisade (format {format}, and this release reads up to format {FORMAT}). Upgrade Palisade on this host",
                 path.display()
             ));
         }
         serde_json::from_str(text).map_err(|error| {
-            format!("{}: {error}. Correct the file, or delete it and make the tokens again", path.display())
+            format!("{}: {error}. Correct the file, or delete it and create the tokens again", path.display())
         })
     }
 
@@ -248,6 +251,6 @@ mod tests {
         assert_eq!(text.replace([' ', '\n'], "").replace(r#""format":1,"#, ""), old);
         assert_eq!(read(&text), Ok(tokens));
         let later = read(&text.replace(r#""format": 1"#, r#""format": 2"#)).unwrap_err();
-        assert!(later.contains("tokens.json: a later release of Palisade has written it"), "{later}");
+        assert!(later.contains("tokens.json: it was written by a later release of Palisade"), "{later}");
     }
 }

@@ -5,9 +5,11 @@
 //! verdict is computed from statuses alone, including those of earlier releases. The loss of a host is
 //! *covered* if its workloads would restart elsewhere.
 
+mod advice;
 mod alarms;
 mod causes;
 mod coverage;
+mod explanations;
 mod live_restores;
 mod outages;
 mod reboot;
@@ -21,6 +23,9 @@ pub use alarms::{STARTING_TOPIC_PREFIX, describe_unhealthy_probe};
 pub use coverage::describe_coverage;
 pub use outages::{candidate_hosts, fence_delay_left_ms, host_in_fence_delay};
 pub use reboot::RebootVerdict;
+
+/// Introduces a problem's remedy in `palisade status` and in notifications.
+pub const REMEDY_LABEL: &str = "What to do: ";
 
 /// The overall condition of a cluster as one host sees it, ordered from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -77,7 +82,8 @@ pub struct Problem {
     /// What a person can do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remedy: Option<String>,
-    /// Other problems that this one causes, and that end with it.
+    /// Other problems that belong to this one, because it causes them or they explain it. Operators see only
+    /// [`Self::shown_consequences`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "follows")]
     pub consequences: Vec<Self>,
@@ -90,6 +96,12 @@ pub struct Problem {
     /// The text for the verdict's title. By default, the beginning of `description` is used.
     #[serde(skip)]
     pub headline: Option<String>,
+    /// The hosts whose absence the problem reports.
+    #[serde(skip)]
+    pub absent_hosts: Vec<String>,
+    /// Whether `remedy` is only general advice, which a specific one replaces once the cause is known.
+    #[serde(skip)]
+    pub has_generic_remedy: bool,
 }
 
 /// Identifies a problem. The topic stays the same while the problem lasts, even if the description changes.
@@ -124,6 +136,48 @@ impl Problem {
         if let ProblemTopic::Down(names) = &self.topic { names } else { &[] }
     }
 
+    /// Returns the consequences that tell an operator something new.
+    ///
+    /// This uses only serialised fields, so it also works on a verdict that was received from an agent.
+    pub fn shown_consequences(&self) -> impl Iterator<Item = &Self> {
+        self.consequences.iter().filter(|consequence| {
+            consequence.code != Some(AlarmCode::RunsNowhere)
+                && !self.quotes(consequence)
+                && !causes::is_implied(consequence, self)
+        })
+    }
+
+    /// Returns the code to show with the problem: its own, or that of the alarm that explains it.
+    #[must_use]
+    pub fn shown_code(&self) -> Option<AlarmCode> {
+        self.code.or_else(|| self.explanation()?.code)
+    }
+
+    /// Returns the alarm from which the problem has taken its reason.
+    fn explanation(&self) -> Option<&Self> {
+        self.consequences.iter().find(|consequence| self.quotes(consequence))
+    }
+
+    fn quotes(&self, other: &Self) -> bool {
+        self.reason.as_ref().is_some_and(|reason| reason.starts_with(&other.description))
+    }
+
+    fn set_generic_remedy(&mut self, remedy: impl Into<String>) {
+        self.remedy = Some(remedy.into());
+        self.has_generic_remedy = true;
+    }
+
+    /// Sets the reason to the cause in `message`. If the message also has advice, that becomes the remedy.
+    fn set_reason_and_remedy(&mut self, message: &str) {
+        let (cause, advice) = advice::split(message);
+        self.reason = Some(cause.to_owned());
+        if advice.is_some() {
+            self.remedy = advice;
+            self.has_generic_remedy = false;
+        }
+    }
+
+    /// Creates a problem from a message that may end with advice, which becomes the remedy.
     fn with_topic(topic: ProblemTopic, description: impl Into<String>) -> Self {
         let code = match &topic {
             ProblemTopic::Alarm(code, _) => Some(*code).filter(|code| *code != AlarmCode::Other),
@@ -134,16 +188,26 @@ impl Problem {
             | ProblemTopic::NamedState(_)
             | ProblemTopic::Other => None,
         };
-        Self { topic, code, ..Self::alarm(description) }
+        let message = description.into();
+        let (cause, advice) = advice::split(&message);
+        let remedy = advice.or_else(|| code.and_then(advice::for_alarm).map(str::to_owned));
+        Self { topic, code, remedy, ..Self::alarm(cause) }
     }
 
     fn with_topic_name(name: impl Into<String>, description: impl Into<String>) -> Self {
         Self::with_topic(ProblemTopic::NamedState(name.into()), description)
     }
 
-    /// Whether two hosts report the same problem. Hosts describe a faulty device in different words, so such
-    /// alarms are also compared by topic.
+    /// Whether two hosts report the same problem. Hosts describe a faulty device or a split brain in different
+    /// words, so such alarms are also compared by their subject.
     fn is_same_as(&self, other: &Self) -> bool {
+        if let (
+            ProblemTopic::Alarm(AlarmCode::SplitBrain, subject),
+            ProblemTopic::Alarm(AlarmCode::SplitBrain, other_subject),
+        ) = (&self.topic, &other.topic)
+        {
+            return subject.workload == other_subject.workload;
+        }
         let is_device_alarm =
             matches!(&self.topic, ProblemTopic::Alarm(_, subject) if subject.device.is_some());
         self.description == other.description || (is_device_alarm && self.topic == other.topic)
@@ -262,11 +326,13 @@ impl ClusterVerdict {
             }
         }
 
-        let cluster_verdict =
+        let mut cluster_verdict =
             Self::for_cluster(&merged_status, |name| others.iter().any(|other| other.host == name));
-        let mut problems_by_host = vec![(status.host.as_str(), cluster_verdict.problems)];
-        problems_by_host
-            .extend(others.iter().map(|other| (other.host.as_str(), Self::for_host(other).problems)));
+        let mut problems_by_host = Vec::new();
+        for other in &others {
+            problems_by_host.push((other.host.as_str(), cluster_verdict.add_details_from(other)));
+        }
+        problems_by_host.insert(0, (status.host.as_str(), cluster_verdict.problems));
 
         let mut verdict = Self::from_problems(&status.host, problems_by_host);
         for problem in &mut verdict.problems {
@@ -275,6 +341,14 @@ impl ClusterVerdict {
             }
         }
         verdict
+    }
+
+    /// Adds the causes and remedies that `member` knows to this verdict's problems. Returns the member's other
+    /// problems, which need entries of their own.
+    pub fn add_details_from(&mut self, member: &Status) -> Vec<Problem> {
+        let mut alarms = Self::for_host(member).problems;
+        explanations::adopt_outages(&mut self.problems, member, &mut alarms);
+        explanations::merge_into(&mut self.problems, alarms)
     }
 
     /// Combines the problems that several hosts report into the verdict of `host`. A problem that several
@@ -299,7 +373,7 @@ impl ClusterVerdict {
                 }
             }
         }
-        let mut problems = coverage::group_by_cause(merged);
+        let mut problems = coverage::group_by_cause(explanations::merge(merged));
         problems.sort_by_key(Problem::rank);
         let condition = problems.iter().map(|problem| problem.condition).max().unwrap_or_default();
         Self { condition, title: title::from_problems(&problems, host), problems }
@@ -374,7 +448,7 @@ pub fn no_watchdog_note(status: &Status) -> Option<String> {
         return None;
     }
     Some(format!(
-        "No hardware watchdog is armed on {}. If such a host and its fence devices lose their power together, as by a pulled cord, its workloads wait until an operator runs `palisade confirm`",
+        "No hardware watchdog is active on {}. If such a host and its fence devices lose power together, its workloads wait until an operator runs `palisade confirm`",
         crate::join_with_and(&without_watchdog)
     ))
 }

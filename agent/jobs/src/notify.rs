@@ -111,7 +111,7 @@ pub(crate) fn acknowledge(operator: &str) -> Result<String, String> {
         if !labels.is_empty() {
             reply = format!("acknowledged, and no longer repeated: incident {}", labels.join(", "));
         } else if !ends_alarm {
-            return Err("no notification waits for an acknowledgement".to_owned());
+            return Err("no notification is waiting to be acknowledged".to_owned());
         }
         Ok(None)
     })?;
@@ -158,7 +158,7 @@ fn clear_expired_mute(status: &Status) -> Result<(), String> {
         && notes::read::<Notices>(NOTICES_NOTE)?.is_some_and(|notices| notices.mute_at(now_ms()).is_none())
     {
         update_notices(NOTICES_NOTE, |_| {
-            Ok(Some("the mute is over, and notifications are sent again".to_owned()))
+            Ok(Some("the mute has expired, and notifications are sent again".to_owned()))
         })?;
     }
     Ok(())
@@ -191,7 +191,7 @@ impl NoteContent for Notices {
             );
             (NoteState::Muted, summary)
         } else if waiting.is_empty() {
-            (NoteState::Quiet, "no notification waits for an acknowledgement".to_owned())
+            (NoteState::Quiet, "no notification is waiting to be acknowledged".to_owned())
         } else {
             (NoteState::Waiting, format!("not acknowledged yet: incident {}", waiting.join(", ")))
         };

@@ -28,18 +28,18 @@ const EXIT_DOWN: u8 = 2;
 /// Show the state of the cluster, as this host's agent sees it.
 ///
 /// The first line is the verdict: `All is well`, `Planned work`, `Alarm` and its cause, or `DOWN` and what is down. `All is well` means that
-/// every workload answers, and that the loss of any one host is covered. Look up an alarm by the code in brackets at its end, in
-/// /usr/share/doc/palisade/manual/reference/alarms.md. Exit status 0: the agent has answered.
+/// every workload answers, and would fail over if its host failed. Look up an alarm by the code in brackets at its end, in
+/// /usr/share/doc/palisade/manual/reference/alarms.md. The exit status is 0 if the agent answers.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("status", "status --watch", "status --before-reboot b"))]
 pub(crate) struct Options {
     /// Print JSON.
     #[arg(long, conflicts_with = "watch")]
     json: bool,
-    /// Tell the verdict by the exit status too. 0: all is well. 1: an alarm, or a host is drained or away. 2: something is down, or the agent does not answer.
+    /// Also report the verdict in the exit status. 0: all is well. 1: an alarm, or a host is drained or missing. 2: something is down, or the agent does not answer.
     #[arg(long, conflicts_with = "watch")]
     check: bool,
-    /// Say whether a host (by default this one) can be taken away now, such as for a reboot. Exit status 0: it is safe. 3: it is not.
+    /// Check whether a host (by default this one) can be shut down or rebooted now. Exit status 0: it is safe. 3: it is not.
     /// 1: the agent does not answer.
     #[arg(long, value_name = "HOST", num_args = 0..=1, default_missing_value = "", conflicts_with_all = ["watch", "check"])]
     before_reboot: Option<String>,

@@ -116,7 +116,7 @@ impl Evacuation<'_> {
         } else if status.hosts.iter().any(|host| host.fence_delay_remaining_ms.is_some()) {
             Some("another host is unreachable")
         } else if is_plan_or_drill_running(status) {
-            Some("a drill or a plan is under way")
+            Some("a drill or a plan is in progress")
         } else {
             None
         }

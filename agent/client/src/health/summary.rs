@@ -145,7 +145,7 @@ pub fn unchecked_notes<'a>(statuses: impl IntoIterator<Item = &'a Status>) -> Ve
         );
         if parts.more > 0 {
             let host = if let [only] = hosts[..] { only } else { "HOST" };
-            note += &format!(". `palisade health {host}` shows {} more", parts.more);
+            note += &format!(". Run `palisade health {host}` to see {} more", parts.more);
         }
         notes.push(note);
     }

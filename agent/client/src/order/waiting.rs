@@ -130,13 +130,14 @@ impl HeldOrderStore {
         now_ms: u64,
     ) -> Result<HeldOrder, String> {
         if self.recent(now_ms).iter().any(|held| held.id == id) {
-            return Err("a command with this id was given before".to_owned());
+            return Err("a command with this id has already been submitted".to_owned());
         }
         if self.0.len() >= HELD_MAX {
             let oldest_decided_index =
                 self.0.iter().position(|stored| stored.held.state != HeldOrderState::Waiting);
             self.0.remove(
-                oldest_decided_index.ok_or("too many commands wait for a second operator. Withdraw one")?,
+                oldest_decided_index
+                    .ok_or("too many commands are waiting for a second operator. Withdraw one")?,
             );
         }
         let held = HeldOrder {
@@ -167,7 +168,7 @@ impl HeldOrderStore {
             .0
             .iter_mut()
             .find(|stored| stored.held.id == id)
-            .ok_or("this command has expired. Give it again")?;
+            .ok_or("this command has expired. Submit it again")?;
         held.state = match (change, &held.state) {
             (HeldOrderChange::Answered(true, message), HeldOrderState::Approved) => {
                 HeldOrderState::Accepted(message)
@@ -179,7 +180,7 @@ impl HeldOrderStore {
                 if !role.can_give(held.order.kind) =>
             {
                 return Err(format!(
-                    "the token of {operator} has the role {role}, which may not give this command"
+                    "the token of {operator} has the role {role}, which may not run this command"
                 ));
             }
             (HeldOrderChange::Withdrawn(operator, _), HeldOrderState::Waiting) => {
@@ -188,12 +189,14 @@ impl HeldOrderStore {
             (HeldOrderChange::Approved(operator, _), HeldOrderState::Waiting) => {
                 if held.given_by.iter().any(|first| first.eq_ignore_ascii_case(&operator)) {
                     return Err(format!(
-                        "{operator} has given this command, so another operator must approve it"
+                        "{operator} has submitted this command, so another operator must approve it"
                     ));
                 }
                 if !is_token_valid(sha256) {
-                    return Err("the token of the first operator is no longer valid. Give the command again"
-                        .to_owned());
+                    return Err(
+                        "the token of the first operator is no longer valid. Submit the command again"
+                            .to_owned(),
+                    );
                 }
                 held.given_by.push(operator);
                 HeldOrderState::Approved
@@ -204,7 +207,7 @@ impl HeldOrderStore {
                 | HeldOrderChange::Answered(..),
                 _,
             ) => {
-                return Err("this command no longer waits for an approval".to_owned());
+                return Err("this command is no longer waiting for approval".to_owned());
             }
         };
         Ok(held.clone())

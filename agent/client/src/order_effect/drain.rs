@@ -44,7 +44,7 @@ pub(super) fn host_progress(status: &Status, name: &str) -> EffectProgress {
         EffectProgress::Pending(format!("{name} still runs {}", join_names(&leaving)))
     } else if !stuck.is_empty() {
         EffectProgress::Stuck(format!(
-            "{name} is drained, but keeps what no other host can run now: {}. `palisade status` shows why. To end the drain, run `palisade host undrain {name}`",
+            "{name} is drained, but still runs workloads that no other host can take now: {}. Run `palisade status` to see why. To end the drain, run `palisade host undrain {name}`",
             join_names(&stuck)
         ))
     } else if !unmanaged.is_empty() {

@@ -76,7 +76,7 @@ impl<'a> AcceptedFenceOrder<'a> {
                 "{name} is isolated, but no fence device has confirmed that it is off"
             )),
             Some(ManualFenceState::Superseded) => EffectProgress::Done(format!(
-                "{name} counts as off by another proof, so the fence has ended. To see that proof, run `palisade why {name}`"
+                "{name} was confirmed off in another way, so the fence has ended. To see how, run `palisade why {name}`"
             )),
             Some(ManualFenceState::Failed) => {
                 self.failure(status, &[AlarmCode::FenceFailed, AlarmCode::IsolationFailed])
@@ -86,9 +86,7 @@ impl<'a> AcceptedFenceOrder<'a> {
                     "" => format!("To see the cause, run `palisade why {name}`"),
                     failures => format!("The fence devices have failed: {failures}"),
                 };
-                EffectProgress::Failed(format!(
-                    "the fence has ended before {name} was confirmed off. {cause}"
-                ))
+                EffectProgress::Failed(format!("the fence ended before {name} was confirmed off. {cause}"))
             }
             Some(
                 ManualFenceState::Fencing

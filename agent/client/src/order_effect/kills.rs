@@ -50,7 +50,7 @@ impl OrderEffect<'_> {
                     workload.killed_ago_ms.is_some_and(|ago| ago <= duration_ms(age));
                 if is_affected && was_killed_since_order {
                     warnings.push(format!(
-                        "workload {0} did not stop cleanly, and was KILLED on {host}. Check its data. `palisade why {0}` shows the cause. If it needs more time, raise its `stop_timeout`",
+                        "workload {0} did not stop cleanly, and was KILLED on {host}. Check its data. Run `palisade why {0}` to see the cause. If it needs more time, raise its `stop_timeout`",
                         workload.name
                     ));
                 }

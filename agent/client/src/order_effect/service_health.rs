@@ -159,7 +159,11 @@ fn check_health(workload: &WorkloadStatus, host: &str) -> Result<(), EffectProgr
     match check.state {
         CheckState::Answers => check_reachable_by_peers(workload, host),
         CheckState::Waiting | CheckState::Failing => {
-            Err(EffectProgress::Pending(format!("workload {name} does not answer on {host} yet")))
+            let failure = check.last_failure.as_ref().map(|failure| format!(": {failure}"));
+            Err(EffectProgress::Pending(format!(
+                "workload {name} does not answer on {host} yet{}",
+                failure.unwrap_or_default()
+            )))
         }
         CheckState::Hangs => Err(EffectProgress::Stuck(format!(
             "workload {name} runs on {host}, but does not answer: {reason}"
@@ -178,7 +182,11 @@ fn check_reachable_by_peers(workload: &WorkloadStatus, host: &str) -> Result<(),
     match check.state {
         PeerCheckState::Reached | PeerCheckState::NeverReached | PeerCheckState::Other(_) => Ok(()),
         PeerCheckState::Waiting | PeerCheckState::Failing => {
-            Err(EffectProgress::Pending(format!("other hosts do not reach workload {name} on {host} yet")))
+            let failure = check.failure.as_ref().map(|failure| format!(": {failure}"));
+            Err(EffectProgress::Pending(format!(
+                "other hosts cannot reach workload {name} on {host} yet{}",
+                failure.unwrap_or_default()
+            )))
         }
         PeerCheckState::Lost => Err(EffectProgress::Stuck(format!(
             "workload {name} runs on {host}, but {}. Check the firewall and the network of {host}",

@@ -36,7 +36,10 @@ fn a_workload_is_stopped_only_if_no_host_can_still_run_it() {
     type Change = fn(&mut Status);
     let cases: [(Change, EffectProgress); 7] = [
         (|_| (), done("workload db is stopped")),
-        (|status| status.workloads[0].busy_hosts = names(&["a"]), pending("workload db still stops on a")),
+        (
+            |status| status.workloads[0].busy_hosts = names(&["a"]),
+            pending("workload db is still stopping on a"),
+        ),
         (
             |status| status.workloads[0].desired = DesiredState::Running,
             pending("workload db is still set to run"),

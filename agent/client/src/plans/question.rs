@@ -41,7 +41,7 @@ impl FromStr for QuestionId {
             })
         };
         parse().ok_or_else(|| {
-            "the question is not valid. It has three numbers, such as 4.2.0, and `palisade plan show` names it"
+            "the question is not valid. It has three numbers, such as 4.2.0, which `palisade plan show` prints"
                 .to_owned()
         })
     }

@@ -10,7 +10,7 @@ use super::{ClusterCondition, Problem, ProblemTopic, causes, coverage};
 use crate::duration::format_duration;
 use crate::status::{
     ActiveAlarm, CheckState, DesiredState, HostHealth, HostState, HostStatus, NoteState, Status,
-    UnhealthyProbeStatus,
+    UnhealthyProbeStatus, WorkloadStatus,
 };
 use crate::wording::join_with_and;
 
@@ -141,12 +141,11 @@ fn attribute_drain_to_plan(drain: &mut Problem, host: &str, status: &Status) {
     let Some(plan) = head.plan_name() else { return };
     if head.state == NoteState::Stopped {
         drain.planned = false;
-        drain.description = format!(
-            "{host} is still drained, because plan {plan} was ended half-way. If {host} works, run `palisade host undrain {host}`"
-        );
+        drain.description = format!("{host} is still drained, because plan {plan} was ended half-way");
+        drain.remedy = Some(format!("If {host} works, run `palisade host undrain {host}`"));
     } else if head.runs_on.is_some() || head.state == NoteState::Waiting {
-        drain.description =
-            format!("{host} is drained by plan {plan}. `palisade plan show {plan}` shows how far that is");
+        drain.description = format!("{host} is drained by plan {plan}");
+        drain.remedy = Some(format!("Run `palisade plan show {plan}` to see its progress"));
     }
 }
 
@@ -174,6 +173,7 @@ fn refresh_probe(unhealthy: &UnhealthyProbeStatus, status: &Status) -> Option<Un
     // A missing admission or quorum is already reported as an outage.
     let is_reported_elsewhere = !status.admitted
         || (cluster_probe == ClusterProbe::QuorumMargin && !status.quorate)
+        || has_alarm_for_probe(status, cluster_probe)
         || coverage::supersedes_probe(status, cluster_probe);
     if is_reported_elsewhere || current.verdict == ProbeVerdict::Healthy {
         return None;
@@ -184,6 +184,16 @@ fn refresh_probe(unhealthy: &UnhealthyProbeStatus, status: &Status) -> Option<Un
         reason: current.reason,
         ..unhealthy.clone()
     })
+}
+
+/// Whether an alarm reports the fault that `probe` tests for, in more detail.
+fn has_alarm_for_probe(status: &Status, probe: ClusterProbe) -> bool {
+    match probe {
+        ClusterProbe::FencePaths => has_alarm(status, AlarmCode::FencePathFailed),
+        ClusterProbe::Witness => has_alarm(status, AlarmCode::WitnessSilent),
+        ClusterProbe::ConfigurationMatch => has_alarm(status, AlarmCode::ConfigurationMismatch),
+        ClusterProbe::FailoverCapacity | ClusterProbe::QuorumMargin => false,
+    }
 }
 
 /// Returns reminders of what operators have switched off and might forget: workloads and notifications.
@@ -211,7 +221,8 @@ fn describe_stopped_workloads(status: &Status) -> Option<String> {
             stopped.push(workload.name.as_str());
         } else {
             let hosts = join_with_and(&workload.awaits_fencing_of);
-            sentences.push(format!("{} is to stop, but may still run on {hosts}", workload.name));
+            sentences
+                .push(format!("{} should be stopped, but may still be running on {hosts}", workload.name));
         }
     }
     match stopped.as_slice() {
@@ -277,9 +288,10 @@ fn health_check_problems(status: &Status) -> Vec<Problem> {
         };
         let name = &workload.name;
         if check.state == CheckState::Waiting {
+            let failure = check.last_failure.as_ref().map(|failure| format!(": {failure}"));
             problems.push(Problem::with_topic_name(
                 format!("{STARTING_TOPIC_PREFIX}{name}"),
-                format!("{name} has not answered yet"),
+                format!("{name} has not answered yet{}", failure.unwrap_or_default()),
             ));
         } else if !has_check_alarm && let Some(failure) = &check.last_failure {
             problems.push(Problem::with_topic_name(
@@ -324,35 +336,74 @@ fn missing_host_problems(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem
 fn describe_absence(host: &HostStatus, status: &Status) -> Problem {
     let name = &host.name;
     if let Some(reason) = causes::planned_absence_reason(host, status) {
-        Problem { planned: true, ..Problem::alarm(format!("{name} {reason}")) }
-    } else if host.fence_delay_remaining_ms.is_some() {
-        let mut problem = Problem::alarm(format!("{name} is unreachable, and has time to return"));
-        if !host.last_workloads.is_empty() {
-            problem.reason =
-                Some(format!("{} may still be running there", join_with_and(&host.last_workloads)));
-        }
-        problem.cluster_response = describe_fence_delay(status, host);
-        problem
-    } else if host.is_rebooting {
-        Problem {
-            headline: Some(format!("{name} is not back yet")),
-            ..Problem::alarm(format!("{name} is powered on, and has not joined the cluster yet"))
-        }
-    } else if host.state == HostState::Joining {
-        Problem {
-            headline: Some(format!("{name} is not a member yet")),
-            ..Problem::alarm(format!("{name} runs, and is not admitted to the cluster yet"))
-        }
-    } else if host.state == HostState::Dead && host.has_left {
-        Problem::alarm(format!("{name} has left the cluster"))
-    } else if host.state == HostState::Dead {
-        Problem {
-            headline: Some(format!("{name} is off")),
-            ..Problem::alarm(format!("{name} is not connected, and is confirmed off"))
-        }
-    } else {
-        Problem::alarm(format!("{name} is not connected: its state is `{}`", host.state))
+        return Problem { planned: true, ..Problem::alarm(format!("{name} {reason}")) };
     }
+    if host.fence_delay_remaining_ms.is_some() {
+        return describe_host_in_fence_delay(host, status);
+    }
+
+    let (description, remedy) = if host.is_rebooting {
+        (
+            format!("{name} is rebooting, and has not rejoined the cluster yet"),
+            format!(
+                "Wait for it to rejoin, and check its console if it does not. Run `palisade why {name}` to find the cause, and `palisade failback` once it is back"
+            ),
+        )
+    } else if host.state == HostState::Joining {
+        (
+            format!("{name} is not a member yet, but its agent is running"),
+            format!("If this lasts, run `palisade status` on {name} to see why"),
+        )
+    } else if host.state == HostState::Dead && host.has_left {
+        (
+            format!("{name} has left the cluster"),
+            format!("Switch {name} on, or run `systemctl start palisade` on it"),
+        )
+    } else if host.state == HostState::Dead {
+        (
+            format!("{name} is off"),
+            format!(
+                "Run `palisade why {name}` to find the cause. Once that is fixed, switch {name} on, or run `palisade unfence {name}`"
+            ),
+        )
+    } else {
+        (
+            format!("{name} is unreachable, and its state is `{}`", host.state),
+            format!("Check the power and the network of {name}. Run `palisade why {name}` for details"),
+        )
+    };
+    let mut problem = Problem::alarm(description);
+    problem.cluster_response = describe_failover(host, status);
+    problem.set_generic_remedy(remedy);
+    problem
+}
+
+fn describe_host_in_fence_delay(host: &HostStatus, status: &Status) -> Problem {
+    let name = &host.name;
+    let mut problem = Problem::alarm(format!("{name} is unreachable, and has time to return"));
+    if !host.last_workloads.is_empty() {
+        problem.reason = Some(format!("{} may still be running there", join_with_and(&host.last_workloads)));
+    }
+    problem.cluster_response = describe_fence_delay(status, host);
+    if problem.cluster_response.is_some() {
+        problem.set_generic_remedy("No action is needed yet");
+    } else {
+        problem.set_generic_remedy(format!("Check the power and the network of {name}"));
+    }
+    problem
+}
+
+/// Says where the former workloads of a missing host run now, if any have failed over.
+fn describe_failover(host: &HostStatus, status: &Status) -> Option<String> {
+    let mut moves = Vec::new();
+    for name in &host.last_workloads {
+        if let Some(new_host) = status.workload_named(name).and_then(WorkloadStatus::running_host)
+            && new_host != host.name
+        {
+            moves.push(format!("{name} to {new_host}"));
+        }
+    }
+    if moves.is_empty() { None } else { Some(format!("Failed over: {}", moves.join(", "))) }
 }
 
 fn unhealthy_members_problem(status: &Status) -> Option<Problem> {
@@ -380,7 +431,7 @@ pub fn describe_unhealthy_probe(unhealthy: &UnhealthyProbeStatus) -> String {
     // Agents of earlier releases do not report the last sample.
     let state = match (unhealthy.verdict, unhealthy.last_sample_verdict.unwrap_or(unhealthy.verdict)) {
         (verdict, ProbeVerdict::Healthy) if reason.is_empty() => {
-            format!("was {verdict}, and has passed its last check. It is healthy when it has passed more")
+            format!("was {verdict}, and has passed its last check. It counts as healthy after a few more")
         }
         (ProbeVerdict::Healthy, _) => {
             format!("not healthy at the last check, but not yet confirmed by further checks: {reason}")

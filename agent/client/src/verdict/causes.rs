@@ -22,21 +22,29 @@ pub(super) fn planned_absence_reason(host: &HostStatus, status: &Status) -> Opti
     let is_drill_target =
         status.budget_exemption.as_ref().is_some_and(|exemption| exemption.host == host.name);
     if is_drill_target {
-        Some("is away for a drill")
+        Some("is down for a drill")
     } else if is_recent && (host.has_left || host.state == HostState::Left) {
-        Some("has left the cluster, as for a reboot. This becomes an alarm after 10 min")
+        Some("has left the cluster, probably to reboot. This becomes an alarm after 10 min")
     } else if is_recent && host.state == HostState::Away {
-        Some("restarts its agent")
+        Some("is restarting its agent")
     } else {
         None
     }
 }
 
-/// A problem under which other problems may be grouped.
-struct Cause {
-    problem: Problem,
-    /// The hosts whose absence the problem reports.
-    absent_hosts: Vec<String>,
+/// Whether `consequence` goes without saying, because `cause` reports an outage or an absent host.
+pub(super) fn is_implied(consequence: &Problem, cause: &Problem) -> bool {
+    const ABSENCES: [AlarmCode; 2] = [AlarmCode::HostInMaintenance, AlarmCode::HostDrained];
+    const IMPLIED: [AlarmCode; 5] = [
+        AlarmCode::FencePathFailed,
+        AlarmCode::HostLossNotCovered,
+        AlarmCode::LinkSilent,
+        AlarmCode::ProbeFailed,
+        AlarmCode::ReplicaMissing,
+    ];
+    // Outages and missing hosts have no code.
+    cause.code.is_none_or(|code| ABSENCES.contains(&code))
+        && consequence.code.is_some_and(|code| IMPLIED.contains(&code))
 }
 
 /// Combines outages and alarms into one list. An alarm that results from a host's absence becomes a
@@ -48,8 +56,8 @@ pub(super) fn group_by_cause(
 ) -> Vec<Problem> {
     let mut causes = Vec::new();
     for outage in outages {
-        let problem = Problem { topic: ProblemTopic::Down(outage.title_names), ..outage.problem };
-        causes.push(Cause { problem, absent_hosts: outage.lost_hosts });
+        let topic = ProblemTopic::Down(outage.title_names);
+        causes.push(Problem { topic, absent_hosts: outage.lost_hosts, ..outage.problem });
     }
 
     let mut consequences = Vec::new();
@@ -58,17 +66,17 @@ pub(super) fn group_by_cause(
             consequences.push((host, alarm));
         } else {
             let absent_hosts = host_reported_absent(&alarm).into_iter().collect();
-            causes.push(Cause { problem: alarm, absent_hosts });
+            causes.push(Problem { absent_hosts, ..alarm });
         }
     }
 
     for (host, problem) in consequences {
         match causes.iter_mut().find(|cause| cause.absent_hosts.contains(&host.name)) {
-            Some(cause) => cause.problem.consequences.push(problem),
-            None => causes.push(Cause { problem, absent_hosts: Vec::new() }),
+            Some(cause) => cause.consequences.push(problem),
+            None => causes.push(problem),
         }
     }
-    causes.into_iter().map(|cause| cause.problem).collect()
+    causes
 }
 
 /// Returns the host that `problem` reports as missing, in maintenance or drained.
@@ -108,14 +116,16 @@ pub(super) fn absent_host<'a>(problem: &Problem, status: &'a Status) -> Option<&
         ProblemTopic::Alarm(AlarmCode::LinkSilent, subject) => {
             absent_hosts.find(|host| subject.host.as_ref() == Some(&host.name))
         }
-        // During planned work, a host's fence device may be unplugged along with the host. If the host was
-        // lost unexpectedly, the device is needed to fence it, so a failure of the device is a separate
-        // problem.
+        // During planned work, a host's fence device may be unplugged along with the host. While workloads
+        // wait for the host to be fenced, their outage reports the device's error. At any other time, a
+        // failure of the device is a separate problem.
         ProblemTopic::Alarm(AlarmCode::FencePathFailed, subject) => {
             let path =
                 status.fence_paths.iter().find(|path| subject.device.as_ref() == Some(&path.device))?;
-            absent_hosts
-                .find(|host| host.name == path.fenced_host && planned_absence_reason(host, status).is_some())
+            let host = absent_hosts.find(|host| host.name == path.fenced_host)?;
+            let blocks_failover = host.fence_delay_remaining_ms.is_none()
+                && status.workloads.iter().any(|workload| workload.awaits_fencing_of.contains(&host.name));
+            if blocks_failover || planned_absence_reason(host, status).is_some() { Some(host) } else { None }
         }
         ProblemTopic::FailingProbe(name) if name == ClusterProbe::QuorumMargin.label() => absent_hosts.next(),
         // A coverage gap means that workloads would stay down if a host were lost. These two kinds are caused

@@ -22,7 +22,7 @@ pub(super) fn problems(status: &Status) -> Vec<Problem> {
         Problem::with_topic(ProblemTopic::CoverageGap(cause, workloads), description)
     };
     if coverage.age_ms.is_none() {
-        let description = "it is not known yet whether the loss of a host is covered".to_owned();
+        let description = "it is not known yet whether a failover would work".to_owned();
         return vec![problem(CoverageGapCause::Other, Vec::new(), description)];
     }
     coverage.gaps.iter().map(|gap| problem(gap.cause, gap.workloads.clone(), gap.to_string())).collect()
@@ -105,7 +105,7 @@ pub fn describe_coverage(status: &Status) -> String {
         return summary;
     }
 
-    let failover_text = format!("{summary} If a host is lost now, its workloads start elsewhere");
+    let failover_text = format!("{summary} If a host fails now, its workloads start elsewhere");
     let exceptions = &coverage.manual_failover_workloads;
     if exceptions.is_empty() {
         format!("{failover_text}.")

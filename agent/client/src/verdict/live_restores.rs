@@ -63,7 +63,7 @@ fn problem(restore: &RunningRestore, status: &Status) -> Problem {
     let (reason, remedy) = match trouble {
         LiveRestoreTrouble::Failed { reason } => (
             format!("Its last attempt has ended with: {reason}"),
-            format!("Repair the cause on {host}. The copy is tried again by itself"),
+            format!("Fix the cause on {host}. The copy is retried automatically"),
         ),
         LiveRestoreTrouble::NotRunning => (
             "Its job has not been started".to_owned(),
@@ -72,7 +72,7 @@ fn problem(restore: &RunningRestore, status: &Status) -> Problem {
         LiveRestoreTrouble::Stalled { minutes } => (
             format!("It has copied nothing for {minutes} min, and its step is: {}", restore.progress.step),
             if is_stopped {
-                format!("The copy goes on when {guest} runs. Run `palisade workload start {guest}`")
+                format!("The copy resumes when {guest} runs. Run `palisade workload start {guest}`")
             } else {
                 format!("Check that {host} reaches the repository, and that the storage of the disks works")
             },

@@ -8,11 +8,14 @@ mod quorum;
 
 use std::collections::BTreeMap;
 
-use super::Problem;
+use super::{Problem, advice};
 use crate::duration::format_duration;
 use crate::status::{ActiveAlarm, CheckState, HostState, HostStatus, Status, WorkloadStatus};
 use crate::wording::{join_with_and, join_with_or};
 use palisade_core::record::AlarmCode;
+
+/// Stands for a lost quorum in a list of workloads that are down.
+pub(super) const QUORUM_NAME: &str = "quorum";
 
 /// An outage, together with the alarms and lost hosts that need no separate mention.
 pub(super) struct Outage<'a> {
@@ -85,7 +88,7 @@ fn storage_outages<'a>(status: &'a Status, workloads: &[&WorkloadStatus]) -> Vec
             Problem::outage(format!("{} {has} lost the storage {storage} on {host}", join_with_and(&names)));
         let alarms = alarms_about(status, &[AlarmCode::GuestStorageLost], host);
         if let Some(alarm) = alarms.first() {
-            problem.reason = Some(alarm.message.to_owned());
+            problem.set_reason_and_remedy(alarm.message);
             problem.duration_ms = alarm.active_for_ms;
         }
         outages.push(Outage { title_names: names, problem, covered_alarms: alarms, lost_hosts: Vec::new() });
@@ -121,7 +124,7 @@ fn alarms_about<'a>(status: &'a Status, codes: &[AlarmCode], name: &str) -> Vec<
     status.active_alarms().filter(matches).collect()
 }
 
-fn join_sentences(sentences: &[String]) -> Option<String> {
+pub(super) fn join_sentences(sentences: &[String]) -> Option<String> {
     if sentences.is_empty() { None } else { Some(sentences.join(". ")) }
 }
 
@@ -138,7 +141,7 @@ fn lost_hosts_outage<'a>(
     let is = if names.len() == 1 { "is" } else { "are" };
     let mut problem = Problem::outage(format!("{} {is} down", join_with_and(&names)));
     problem.duration_ms = workloads.iter().filter_map(|workload| workload.down_for_ms).max();
-    problem.reason = Some(describe_wait_for_fence(&names, lost_host_names, &lost_hosts));
+    let mut reasons = vec![describe_wait_for_fence(&names, lost_host_names, &lost_hosts)];
     let steps: Vec<String> = lost_hosts.iter().filter_map(|host| describe_next_step(status, host)).collect();
     problem.cluster_response = join_sentences(&steps);
 
@@ -147,28 +150,53 @@ fn lost_hosts_outage<'a>(
         covered_alarms.extend(alarms_about(status, &[AlarmCode::RunsNowhere], name));
     }
 
-    let mut remedies = Vec::new();
+    let mut obstacles = Vec::new();
     if let Some((alarm, site)) = site_lost_past_fence_delay(status)
         && lost_host_names.iter().all(|host| status.site_of(host) == Some(site))
     {
         covered_alarms.push(alarm);
-        remedies.push(alarm.message.to_owned());
-    } else if let Some(coordinator) = remote_coordinator(status) {
-        remedies.push(format!("{coordinator} fences lost hosts: `palisade status` shows there what helps"));
-    } else {
+        obstacles.push(alarm.message);
+    } else if remote_coordinator(status).is_none() {
         for host in lost_hosts {
             let fence_alarms = alarms_about(status, &[AlarmCode::FenceFailed], &host.name);
             if host.fence_delay_remaining_ms.is_none() {
                 // Prefer the alarm, which adds the responses of the fence devices to `unconfirmed_reason`.
-                let alarm_message = fence_alarms.first().map(|alarm| alarm.message.to_owned());
-                remedies.extend(alarm_message.or_else(|| host.unconfirmed_reason.clone()));
+                let alarm_message = fence_alarms.first().map(|alarm| alarm.message);
+                obstacles.extend(alarm_message.or(host.unconfirmed_reason.as_deref()));
             }
             covered_alarms.extend(fence_alarms);
         }
+        // The alarm about the fence budget adds nothing, unless it is also about other hosts.
+        let mut unconfirmed_hosts = status.hosts.iter().filter(|host| host.unconfirmed_reason.is_some());
+        if !obstacles.is_empty() && unconfirmed_hosts.all(|host| lost_host_names.contains(&host.name)) {
+            covered_alarms.extend(status.alarm(AlarmCode::FenceBudgetSpent));
+        }
     }
+
+    let mut remedies = Vec::new();
+    for (cause, remedy) in obstacles.into_iter().map(advice::split) {
+        reasons.push(cause.to_owned());
+        remedies.extend(remedy);
+    }
+    problem.reason = join_sentences(&reasons);
     problem.remedy = join_sentences(&remedies);
+    if problem.remedy.is_none() {
+        problem.set_generic_remedy(advice_during_fence(status));
+    }
 
     Outage { title_names: names, problem, covered_alarms, lost_hosts: lost_host_names.to_vec() }
+}
+
+/// Returns the advice for a fence that is not known to have failed. Only the coordinator knows that, so this
+/// is a fallback for when its status is not available.
+fn advice_during_fence(status: &Status) -> String {
+    let coordinator = remote_coordinator(status).and_then(|name| status.host_named(name));
+    match coordinator.filter(|coordinator| coordinator.needs_attention) {
+        Some(HostStatus { name, .. }) => {
+            format!("Run `palisade status` on the coordinator, {name}, to see whether fencing has failed")
+        }
+        None => "No action is needed unless fencing fails".to_owned(),
+    }
 }
 
 fn describe_wait_for_fence(
@@ -187,9 +215,8 @@ fn describe_wait_for_fence(
         format!(", and {} may still be running there", join_with_and(&possibly_running))
     };
     let hosts = join_with_and(lost_host_names);
-    let workloads = join_with_and(workload_names);
-    let (are, they_are) = if lost_host_names.len() == 1 { ("is", "it is") } else { ("are", "they are") };
-    format!("{hosts} {are} lost{caveat}. No other host starts {workloads} before {they_are} confirmed off")
+    let are = if lost_host_names.len() == 1 { "is" } else { "are" };
+    format!("{hosts} {are} unreachable{caveat}. The failover has to wait until {hosts} {are} confirmed off")
 }
 
 /// Returns the coordinator (the member that fences hosts and assigns workloads), unless it is the local host.
@@ -236,9 +263,9 @@ fn describe_next_step(status: &Status, host: &HostStatus) -> Option<String> {
             format_duration(remaining_ms)
         )
     } else if let Some(remaining_ms) = host.next_fence_in_ms {
-        format!("The next attempt to fence {name} follows in {}", format_duration(remaining_ms))
+        format!("The next attempt to fence {name} is in {}", format_duration(remaining_ms))
     } else if host.state == HostState::Fencing {
-        format!("{} fences {name}", status.host)
+        format!("{} is fencing {name}", status.host)
     } else {
         return None;
     };
@@ -261,14 +288,20 @@ fn workload_outage<'a>(status: &'a Status, workload: &WorkloadStatus) -> Outage<
     problem.duration_ms = workload.down_for_ms;
     let alarms = alarms_about(status, &[AlarmCode::RunsNowhere, AlarmCode::WorkloadHeldBack], name);
     let replica_obstacle =
-        workload.replication.as_ref().and_then(|replication| replication.start_obstacle.clone());
-    problem.reason = replica_obstacle.or_else(|| alarms.first().map(|alarm| alarm.message.to_owned()));
-    if !workload.claimed_on.is_empty() {
-        problem.cluster_response = Some(format!("{name} starts on {}", join_with_and(&workload.claimed_on)));
-    } else if problem.reason.is_none() {
-        problem.remedy = remote_coordinator(status).map(|coordinator| {
-            format!("{coordinator} chooses the hosts of workloads: `palisade status` shows there what helps")
+        workload.replication.as_ref().and_then(|replication| replication.start_obstacle.as_deref());
+    if workload.busy_hosts.is_empty() {
+        problem.set_generic_remedy(format!("Run `palisade why {name}` to see what happened"));
+    } else {
+        problem.cluster_response = Some(if workload.claimed_on.is_empty() {
+            format!("{name} is starting or stopping on {}", join_with_and(&workload.busy_hosts))
+        } else {
+            format!("{name} is starting on {}", join_with_and(&workload.claimed_on))
         });
+        problem
+            .set_generic_remedy(format!("No action is needed yet. If this lasts, run `palisade why {name}`"));
+    }
+    if let Some(message) = replica_obstacle.or_else(|| alarms.first().map(|alarm| alarm.message)) {
+        problem.set_reason_and_remedy(message);
     }
     Outage { title_names: vec![name.clone()], problem, covered_alarms: alarms, lost_hosts: Vec::new() }
 }
@@ -276,10 +309,10 @@ fn workload_outage<'a>(status: &'a Status, workload: &WorkloadStatus) -> Outage<
 /// Returns an outage if `workload` is a paused guest.
 fn pause_outage<'a>(status: &'a Status, workload: &WorkloadStatus) -> Option<Outage<'a>> {
     let name = &workload.name;
-    let pause_reason = workload.guest.as_ref()?.pause_reason.clone()?;
+    let pause_reason = workload.guest.as_ref()?.pause_reason.as_deref()?;
     let mut problem = Problem::outage(format!("{name} is paused on {}", workload.running_host()?));
     let alarms = alarms_about(status, &[AlarmCode::GuestPaused, AlarmCode::CheckFailed], name);
-    problem.reason = Some(pause_reason);
+    problem.set_reason_and_remedy(pause_reason);
     problem.duration_ms = alarms.iter().find_map(|alarm| alarm.active_for_ms);
     Some(Outage { title_names: vec![name.clone()], problem, covered_alarms: alarms, lost_hosts: Vec::new() })
 }
@@ -290,8 +323,11 @@ fn hang_outage<'a>(status: &'a Status, workload: &WorkloadStatus) -> Option<Outa
     let name = &workload.name;
     let mut problem = Problem::outage(format!("{name} runs on {} but does not answer", status.host));
     let alarms = alarms_about(status, &[AlarmCode::CheckFailed], name);
-    problem.reason =
-        alarms.first().map(|alarm| alarm.message.to_owned()).or_else(|| check.last_failure.clone());
+    problem.remedy =
+        Some(format!("Check the log of {name}, and whether its `check` in cluster.toml is correct"));
+    if let Some(message) = alarms.first().map(|alarm| alarm.message).or(check.last_failure.as_deref()) {
+        problem.set_reason_and_remedy(message);
+    }
     problem.duration_ms = alarms.iter().find_map(|alarm| alarm.active_for_ms);
     Some(Outage { title_names: vec![name.clone()], problem, covered_alarms: alarms, lost_hosts: Vec::new() })
 }

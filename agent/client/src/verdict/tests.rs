@@ -12,6 +12,19 @@ use crate::status::{
 };
 
 const MINUTE: u64 = 60_000;
+const FENCE_FAILED: &str = "b cannot be fenced: bmc-b: no answer. Run `palisade confirm b`";
+
+fn about_host(name: &str) -> AlarmSubject {
+    AlarmSubject { host: Some(name.to_owned()), ..AlarmSubject::default() }
+}
+
+fn about_workload(name: &str) -> AlarmSubject {
+    AlarmSubject { workload: Some(name.to_owned()), ..AlarmSubject::default() }
+}
+
+fn shown_consequences(problem: &Problem) -> Vec<&str> {
+    problem.shown_consequences().map(|consequence| consequence.description.as_str()).collect()
+}
 
 fn names(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
@@ -62,7 +75,7 @@ pub(super) fn add_alarm(status: &mut Status, code: AlarmCode, subject: AlarmSubj
 #[test]
 fn a_drain_by_a_plan_becomes_an_alarm_if_the_plan_is_stopped() {
     for (state, drained, title, expected_start) in [
-        ("waiting", "c", "Planned work", "c is drained by plan update-all. `palisade plan show update-all`"),
+        ("waiting", "c", "Planned work", "c is drained by plan update-all"),
         (
             "stopped",
             "c",
@@ -191,7 +204,11 @@ fn all_is_well_only_if_the_loss_of_each_host_is_known_to_be_covered() {
     let verdict = ClusterVerdict::from_status(&status_with_coverage_gap(CoverageGapCause::NoFenceProof, &[]));
     assert_eq!(
         (verdict.condition, verdict.title.as_str(), verdict.problems[0].code),
-        (ClusterCondition::Alarm, "Alarm: the loss of b is not covered", Some(AlarmCode::HostLossNotCovered))
+        (
+            ClusterCondition::Alarm,
+            "Alarm: if b fails, failover may not work",
+            Some(AlarmCode::HostLossNotCovered)
+        )
     );
 }
 
@@ -211,7 +228,7 @@ fn a_coverage_gap_is_grouped_under_a_cause_on_another_host() {
         add_alarm(&mut other, code, subject.clone(), "it is broken: badly");
         let verdict = ClusterVerdict::with_members(&status, &[other]);
         let title =
-            if is_explained { "it is broken (c)" } else { "the loss of b is not covered, and 1 more" };
+            if is_explained { "it is broken (c)" } else { "if b fails, failover may not work, and 1 more" };
         assert_eq!(verdict.title, format!("Alarm: {title}"), "{cause:?} {code:?}");
     }
 }
@@ -253,41 +270,54 @@ fn a_pending_health_check_on_another_host_is_an_alarm() {
 #[test]
 fn a_lost_host_and_its_workload_are_reported_as_one_outage() {
     type Change = fn(&mut Status);
-    let confirm_advice = "No fence device could confirm that the host is off. Once you are sure that b is off, run `palisade confirm b --checked TEXT`";
-    let cases: [(Change, Option<&str>, Option<&str>); 5] = [
-        (|_| {}, Some("a fences b"), None),
+    let no_action = "No action is needed unless fencing fails";
+    let cases: [(Change, &str, Option<&str>, &str); 6] = [
+        (|_| {}, "", Some("a is fencing b"), no_action),
         (
             |status| {
                 status.hosts[1].next_fence_in_ms = Some(21_000);
-                status.hosts[1].unconfirmed_reason = Some("No fence device could confirm that the host is off. Once you are sure that b is off, run `palisade confirm b --checked TEXT`".to_owned());
+                status.hosts[1].unconfirmed_reason =
+                    Some("No fence device answers. Run `palisade confirm b`".to_owned());
             },
-            Some("The next attempt to fence b follows in 21.0 s"),
-            Some(confirm_advice),
+            ". No fence device answers",
+            Some("The next attempt to fence b is in 21.0 s"),
+            "Run `palisade confirm b`",
         ),
         (
             |status| {
-                let subject = AlarmSubject { host: Some("b".to_owned()), ..AlarmSubject::default() };
-                add_alarm(status, AlarmCode::FenceFailed, subject, "b cannot be fenced (bmc-b: no answer)");
+                add_alarm(status, AlarmCode::FenceFailed, about_host("b"), FENCE_FAILED);
                 status.hosts[1].unconfirmed_reason = Some("No fence device could confirm".to_owned());
             },
-            Some("a fences b"),
-            Some("b cannot be fenced (bmc-b: no answer)"),
+            ". b cannot be fenced: bmc-b: no answer",
+            Some("a is fencing b"),
+            "Run `palisade confirm b`",
         ),
         (
             |status| status.hosts[1].watchdog_proof_in_ms = Some(12_000),
+            "",
             Some("b counts as off in 12.0 s, because its hardware watchdog resets it"),
-            None,
+            no_action,
         ),
         (
             |status| {
                 status.coordinator = Some("c".to_owned());
                 status.hosts[1].state = "suspect".into();
             },
+            "",
             None,
-            Some("c fences lost hosts: `palisade status` shows there what helps"),
+            no_action,
+        ),
+        (
+            |status| {
+                let subject = AlarmSubject { device: Some("bmc-b".to_owned()), ..AlarmSubject::default() };
+                add_alarm(status, AlarmCode::FencePathFailed, subject, "fence device bmc-b does not work");
+            },
+            "",
+            Some("a is fencing b"),
+            no_action,
         ),
     ];
-    for (change, response, remedy) in cases {
+    for (change, obstacle, response, remedy) in cases {
         let mut status = status_with_lost_host();
         change(&mut status);
         let subject = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
@@ -300,19 +330,112 @@ fn a_lost_host_and_its_workload_are_reported_as_one_outage() {
             verdict.problems.iter().map(|problem| problem.description.as_str()).collect();
         assert_eq!(descriptions, ["db is down", "the witness is too slow", "c is drained"]);
         let db = &verdict.problems[0];
-        assert_eq!(
-            (db.duration_ms, db.reason.as_deref()),
-            (
-                Some(6 * MINUTE),
-                Some(
-                    "b is lost, and db may still be running there. No other host starts db before it is confirmed off"
-                )
-            )
-        );
+        let reason = "b is unreachable, and db may still be running there. The failover has to wait until b is confirmed off";
+        assert_eq!((db.duration_ms, &db.reason), (Some(6 * MINUTE), &Some(format!("{reason}{obstacle}"))));
         let starts = ". When b is off, these workloads can start: db on a or c";
         assert_eq!(db.cluster_response, response.map(|response| format!("{response}{starts}")));
-        assert_eq!(db.remedy.as_deref(), remedy);
+        assert_eq!(db.remedy.as_deref(), Some(remedy));
+        assert_eq!(db.shown_consequences().count(), 0);
     }
+}
+
+#[test]
+fn the_advice_of_the_coordinator_is_shown_on_other_hosts() {
+    let mut on_a = status_with_lost_host();
+    on_a.hosts[0].needs_attention = true;
+    let on_c = Status { host: "c".to_owned(), ..on_a.clone() };
+    add_alarm(&mut on_a, AlarmCode::FenceFailed, about_host("b"), FENCE_FAILED);
+    add_alarm(&mut on_a, AlarmCode::RunsNowhere, about_workload("db"), "workload db runs nowhere");
+
+    let verdict = ClusterVerdict::with_members(&on_c, &[on_a]);
+    let [db] = verdict.problems.as_slice() else { panic!("{verdict:?}") };
+    assert!(db.reason.as_ref().unwrap().ends_with("b cannot be fenced: bmc-b: no answer"), "{db:?}");
+    assert_eq!(db.remedy.as_deref(), Some("Run `palisade confirm b`"));
+
+    let remedy_without_report = ClusterVerdict::with_members(&on_c, &[]).problems.remove(0).remedy.unwrap();
+    assert!(remedy_without_report.starts_with("Run `palisade status` on the coordinator, a,"));
+}
+
+#[test]
+fn a_workload_that_fails_on_every_host_is_one_entry() {
+    let [mut a, b, c] = ["a", "b", "c"].map(|host| {
+        let mut status = Status { host: host.to_owned(), ..healthy_status() };
+        status.workloads[0].busy_hosts.clear();
+        let message = format!("db failed on {host}. Fix the cause");
+        add_alarm(&mut status, AlarmCode::WorkloadFailed, about_workload("db"), &message);
+        status
+    });
+    add_alarm(&mut a, AlarmCode::RunsNowhere, about_workload("db"), "db runs nowhere");
+    let verdict = ClusterVerdict::with_members(&a, &[b, c]);
+
+    // The command line receives the verdict as JSON.
+    let verdict: ClusterVerdict = serde_json::from_value(serde_json::json!(verdict)).unwrap();
+    let [db] = verdict.problems.as_slice() else { panic!("{verdict:?}") };
+    assert_eq!(db.reason.as_deref(), Some("db failed on a. db runs nowhere"));
+    assert_eq!(shown_consequences(db), ["db failed on b", "db failed on c"]);
+    assert_eq!(
+        (db.remedy.as_deref(), db.shown_code()),
+        (Some("Fix the cause"), Some(AlarmCode::WorkloadFailed))
+    );
+}
+
+#[test]
+fn a_failure_on_another_host_does_not_explain_a_start_in_progress() {
+    let mut status = healthy_status();
+    status.workloads[0].transitioning_hosts = names(&["b"]);
+    add_alarm(&mut status, AlarmCode::WorkloadFailed, about_workload("db"), "db failed on a");
+    let verdict = ClusterVerdict::from_status(&status);
+    assert_eq!((verdict.problems.len(), &verdict.problems[0].reason), (2, &None));
+}
+
+#[test]
+fn a_host_that_is_off_is_one_entry_with_the_most_specific_remedy() {
+    let mut status = status_with_coverage_gap(CoverageGapCause::NoQuorum, &[]);
+    status.view = names(&["a", "b"]);
+    status.hosts[2].state = "dead".into();
+    status.hosts[2].last_workloads = names(&["db"]);
+    add_alarm(&mut status, AlarmCode::LinkSilent, about_host("c"), "c is unreachable on link 1");
+    let c = ClusterVerdict::from_status(&status).problems.remove(0);
+    assert!(c.has_generic_remedy && c.remedy.as_ref().unwrap().contains("`palisade unfence c`"), "{c:?}");
+    assert_eq!(c.cluster_response.as_deref(), Some("Failed over: db to b"));
+    assert_eq!((c.consequences.len(), c.shown_consequences().count()), (2, 0));
+
+    add_alarm(&mut status, AlarmCode::HostQuarantined, about_host("c"), "c is quarantined. Find the cause");
+    let verdict = ClusterVerdict::from_status(&status);
+    let [c] = verdict.problems.as_slice() else { panic!("{verdict:?}") };
+    assert_eq!(
+        (c.reason.as_deref(), c.remedy.as_deref()),
+        (Some("c is quarantined"), Some("Find the cause"))
+    );
+    assert_eq!((c.shown_code(), c.shown_consequences().count()), (Some(AlarmCode::HostQuarantined), 0));
+}
+
+#[test]
+fn a_host_without_a_network_is_not_told_to_confirm_other_hosts_off() {
+    let mut status = Status { quorate: false, view: names(&["a"]), ..healthy_status() };
+    add_alarm(&mut status, AlarmCode::NetworkLost, AlarmSubject::default(), "this host has no network");
+    let verdict = ClusterVerdict::from_status(&status);
+    let [quorum] = verdict.problems.as_slice() else { panic!("{verdict:?}") };
+    assert_eq!(quorum.reason.as_deref(), Some("this host has no network. a cannot reach b and c"));
+    assert_eq!(quorum.remedy.as_deref(), Some("Check the host's network interface, cable and switch port"));
+}
+
+#[test]
+fn a_broken_fence_device_is_not_reported_again_by_its_probe() {
+    let mut status = status_with_coverage_gap(CoverageGapCause::NoFenceProof, &[]);
+    status.unhealthy_probes.push(UnhealthyProbeStatus {
+        probe: palisade_config::ClusterProbe::FencePaths.label().to_owned(),
+        level: ProbeLevel::Readiness,
+        verdict: ProbeVerdict::Failed,
+        policy: FailurePolicy::Report,
+        reason: "untested".to_owned(),
+        last_sample_verdict: None,
+    });
+    assert_eq!(ClusterVerdict::from_status(&status).problems.len(), 2);
+    add_alarm(&mut status, AlarmCode::FencePathFailed, AlarmSubject::default(), "bmc-b does not work");
+    let verdict = ClusterVerdict::from_status(&status);
+    let [device] = verdict.problems.as_slice() else { panic!("{verdict:?}") };
+    assert_eq!(shown_consequences(device), ["if b fails, failover may not work: why"]);
 }
 
 #[test]
@@ -328,8 +451,8 @@ fn a_workload_is_not_down_while_its_host_has_time_to_return() {
         ("Alarm: b is unreachable", &ProblemTopic::HostMissing("b".to_owned()))
     );
     assert_eq!(
-        (b.cluster_response.as_deref(), &b.remedy),
-        (Some("If b is not back in 7.5 s, it is fenced"), &None)
+        (b.cluster_response.as_deref(), b.remedy.as_deref()),
+        (Some("If b is not back in 7.5 s, it is fenced"), Some("No action is needed yet"))
     );
 }
 
@@ -355,7 +478,7 @@ fn a_host_without_a_quorum_lists_the_unreachable_hosts() {
     status.workloads[0].busy_hosts.clear();
     let verdict = ClusterVerdict::from_status(&status);
     assert_eq!((verdict.title.as_str(), verdict.problems[0].duration_ms), ("DOWN: quorum", Some(MINUTE)));
-    assert_eq!(verdict.problems[0].reason.as_deref(), Some("a does not reach b and c"));
+    assert_eq!(verdict.problems[0].reason.as_deref(), Some("a cannot reach b and c"));
     status.workloads[0].local_state = "running".into();
     assert_eq!(
         ClusterVerdict::from_status(&status).problems[0].cluster_response.as_deref(),
@@ -381,14 +504,14 @@ fn a_host_that_sends_heartbeats_is_not_reported_as_unreachable() {
     status.workloads[1].busy_hosts.clear();
     status.workloads[1].possibly_running_on = names(&["c"]);
     let problem = ClusterVerdict::from_status(&status).problems.remove(0);
-    assert_eq!(problem.reason.unwrap(), "a does not reach c. b is running and waits to join the cluster");
+    assert_eq!(problem.reason.unwrap(), "a cannot reach c. b is running and waiting to join the cluster");
     assert_eq!(problem.cluster_response.unwrap(), "log may still be running on c");
     assert!(problem.remedy.unwrap().starts_with("Start c, or"));
 
     // Packets pass only from c to a.
     status.hosts[2].same_configuration = Some(true);
     let problem = ClusterVerdict::from_status(&status).problems.remove(0);
-    assert!(problem.reason.unwrap().contains("a hears c, but"));
+    assert!(problem.reason.unwrap().contains("a receives heartbeats from c, but"));
     assert!(problem.remedy.unwrap().starts_with("Run `palisade status` on c"));
 }
 
@@ -416,7 +539,7 @@ fn a_probe_with_a_failed_sample_is_not_described_as_healthy() {
             ProbeVerdict::Failed,
             ProbeVerdict::Healthy,
             "",
-            "was failed, and has passed its last check. It is healthy when it has passed more",
+            "was failed, and has passed its last check. It counts as healthy after a few more",
         ),
         (
             ProbeVerdict::Failed,

@@ -6,7 +6,7 @@ use super::{ClusterCondition, Problem, ProblemTopic};
 use crate::wording::join_with_and;
 
 /// The separators that end the first clause of a problem's description.
-const CLAUSE_ENDS: [&str; 6] = [": ", ". ", ", because ", ", so ", ", and ", " ("];
+const CLAUSE_ENDS: [&str; 5] = [": ", ". ", ", because ", ", so ", ", and "];
 /// The maximum length of a problem's summary, so that the title fits on one line.
 const SUMMARY_CHARS_MAX: usize = 64;
 
@@ -48,21 +48,58 @@ fn summarize(problem: &Problem, host: &str) -> String {
     if let ProblemTopic::FailingProbe(name) = &problem.topic {
         return format!("probe {name} is not healthy on {reporters}");
     }
-    // This alarm has a parenthesis in the middle of its first clause, so the general rule would cut it too
-    // early.
+    // The first clause of this alarm is too long for a title.
     if let ProblemTopic::Alarm(AlarmCode::LinkFlaps, subject) = &problem.topic
         && let Some(other) = &subject.host
     {
         return format!("the link to {other} is unstable");
     }
-    let description = &problem.description;
-    let end = CLAUSE_ENDS.iter().filter_map(|end| description.find(end)).min().unwrap_or(description.len());
-    let clause = description.get(..end).unwrap_or(description);
-    let ellipsis = if clause.chars().count() > SUMMARY_CHARS_MAX { "…" } else { "" };
-    let clause: String = clause.chars().take(SUMMARY_CHARS_MAX).chain(ellipsis.chars()).collect();
+    let clause = first_clause(&problem.description);
     let mentions_reporter = clause.split(' ').any(|word| problem.reported_by.iter().any(|name| name == word));
     match problem.reported_by.as_slice() {
         [other] if other != host && !mentions_reporter => format!("{clause} ({other})"),
         _ => clause,
+    }
+}
+
+/// Returns the first clause of `description` without its bracketed details, shortened to whole words if it is
+/// too long.
+fn first_clause(description: &str) -> String {
+    let text = without_brackets(description);
+    let end = CLAUSE_ENDS.iter().filter_map(|end| text.find(end)).min().unwrap_or(text.len());
+    let clause = text.get(..end).unwrap_or(&text);
+    if clause.chars().count() <= SUMMARY_CHARS_MAX {
+        return clause.to_owned();
+    }
+    let start: String = clause.chars().take(SUMMARY_CHARS_MAX).collect();
+    format!("{}…", start.rsplit_once(' ').map_or(start.as_str(), |(words, _)| words))
+}
+
+fn without_brackets(text: &str) -> String {
+    let mut result = String::new();
+    let mut depth = 0_usize;
+    for character in text.chars() {
+        match character {
+            '(' => {
+                result.truncate(result.trim_end().len());
+                depth += 1;
+            }
+            ')' if depth > 0 => depth -= 1,
+            _ if depth == 0 => result.push(character),
+            _ => {}
+        }
+    }
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_clause_is_not_cut_at_a_bracket_or_inside_a_word() {
+        let drive = "the drive megaraid,1 (serial number: X (old)) has failed. Its RAID is degraded";
+        assert_eq!(first_clause(drive), "the drive megaraid,1 has failed");
+        assert_eq!(first_clause(&"seventeen ".repeat(9)), format!("{}…", ["seventeen"; 6].join(" ")));
     }
 }

@@ -280,8 +280,10 @@ impl IncidentWatcher {
             return;
         }
 
-        let details =
-            format!("It is confirmed off: {}. `palisade why {host}` shows what happened", dead.evidence);
+        let details = incidents::join_cause_and_remedy(
+            &format!("It is confirmed off: {}", dead.evidence),
+            &format!("Run `palisade why {host}` to see what happened to it and its workloads"),
+        );
         self.pending_losses.push(ObservedProblem::new(
             &format!("{LOST_KEY_PREFIX}{host} {}", dead.victim.life),
             NotifyEvent::HostLost,

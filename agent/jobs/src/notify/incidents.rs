@@ -9,6 +9,7 @@
 
 use palisade_client::join_with_and;
 use palisade_client::notices::{Notice, NoticeProblem, Notices, NotifyEvent};
+use palisade_client::verdict::REMEDY_LABEL;
 
 use crate::truncate_line;
 
@@ -20,6 +21,8 @@ const MAX_PROBLEMS_PER_NOTICE: usize = 7;
 const MAX_KEY_BYTES: usize = 140;
 const MAX_SUMMARY_BYTES: usize = 320;
 const MAX_DETAILS_BYTES: usize = 600;
+/// The share of the details that the remedy may take up.
+const MAX_REMEDY_BYTES: usize = 400;
 /// If outages with more causes than this start at once, the remaining ones are merged into one problem.
 const MAX_SEPARATE_CAUSES: usize = 3;
 /// How long an incident is kept after its end, if a channel still shows it as open.
@@ -69,6 +72,26 @@ impl ObservedProblem {
     }
 }
 
+/// Returns the details of a problem, which are stored as one line. If they are too long, the cause is
+/// shortened so that the remedy survives.
+pub(super) fn join_cause_and_remedy(cause: &str, remedy: &str) -> String {
+    let remedy = truncate_line(&format!("{REMEDY_LABEL}{remedy}"), MAX_REMEDY_BYTES);
+    if cause.is_empty() {
+        return remedy;
+    }
+    let separator = ". ";
+    let cause = truncate_line(cause, MAX_DETAILS_BYTES - remedy.len() - separator.len());
+    format!("{cause}{separator}{remedy}")
+}
+
+/// Returns the details of a problem as indented lines, with the remedy on a line of its own.
+pub(super) fn format_details(details: &str) -> String {
+    match details.rsplit_once(&format!(". {REMEDY_LABEL}")) {
+        Some((cause, remedy)) => format!("  {cause}\n  {REMEDY_LABEL}{remedy}\n"),
+        None => format!("  {details}\n"),
+    }
+}
+
 pub(super) fn workload_down_key(workload: &str) -> String {
     format!("{DOWN_KEY_PREFIX}{workload}")
 }
@@ -114,8 +137,12 @@ pub(super) fn add_workload_outages(notices: &mut Notices, causes: &[ObservedProb
         }
     }
 
-    let mixed_cause =
-        ObservedProblem::new("", NotifyEvent::WorkloadOrQuorumDown, "", "`palisade status` shows the causes");
+    let mixed_cause = ObservedProblem::new(
+        "",
+        NotifyEvent::WorkloadOrQuorumDown,
+        "",
+        "Run `palisade status` to see the causes",
+    );
     // Merging a single remaining outage would gain nothing.
     if new_outages.len() > MAX_SEPARATE_CAUSES + 1 {
         let names = new_outages.drain(MAX_SEPARATE_CAUSES..).flat_map(|(_, names)| names).collect();

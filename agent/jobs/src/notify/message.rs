@@ -103,7 +103,7 @@ impl NotificationMessage {
     /// Builds a test message that looks like a real one, and is as large as a real one can be. A short and
     /// harmless message might pass a spam filter or a size limit that a real one does not.
     pub(super) fn test_message(origin: &NotificationOrigin, now_ms: u64) -> Self {
-        let details = "Its host is lost, and no fence device has confirmed that the host is off. `palisade status` shows what helps. ".repeat(6);
+        let details = "Its host is unreachable, and no fence device has confirmed that it is off. Run `palisade status` for details. ".repeat(6);
         let example_problem = |number| {
             let summary = format!(
                 "example{} is down (this is a TEST, and nothing is wrong)",
@@ -197,15 +197,15 @@ impl NotificationMessage {
 
             let are_details_relevant = !problem.is_over || problem.event == NotifyEvent::HostLost;
             if index < detailed_count && are_details_relevant && !problem.details.is_empty() {
-                text += &format!("  {}\n", problem.details);
+                text += &super::incidents::format_details(&problem.details);
             }
         }
 
         let count = self.problems.len();
         if listed_count < count {
-            text += &format!("\n`palisade status` shows {} more.\n", count - listed_count);
+            text += &format!("\nRun `palisade status` to see {} more.\n", count - listed_count);
         } else if detailed_count < count {
-            text += "\n`palisade status` shows the rest.\n";
+            text += "\nRun `palisade status` to see the rest.\n";
         }
         text + &self.footer
     }
@@ -245,7 +245,10 @@ impl NotificationMessage {
 impl From<NoticeProblem> for ReportedProblem {
     fn from(problem: NoticeProblem) -> Self {
         let summary = if problem.recovered_workload_count > 0 && !problem.is_over {
-            format!("{}. Of these, {} run again", problem.description, problem.recovered_workload_count)
+            format!(
+                "{}. Of these, {} are running again",
+                problem.description, problem.recovered_workload_count
+            )
         } else {
             problem.description
         };
@@ -281,13 +284,13 @@ fn footer(notice: &Notice, repeat_interval: Option<Duration>, origin: &Notificat
     let mut footer = String::new();
     if notice.unlisted_problem_count > 0 {
         footer += &format!(
-            "\nProblems that no message has room for: {}. `palisade status` shows them.\n",
+            "\nProblems that did not fit into any message: {}. Run `palisade status` to see them.\n",
             notice.unlisted_problem_count
         );
     }
     if notice.dropped_notice_count > 0 {
         footer += &format!(
-            "\nEarlier notifications that were given up, because a channel did not take them: {}.\n",
+            "\nEarlier notifications that were dropped, because a channel did not accept them: {}.\n",
             notice.dropped_notice_count
         );
     }
@@ -338,6 +341,17 @@ mod tests {
 
     use super::super::incidents;
     use super::*;
+
+    #[test]
+    fn the_remedy_follows_the_cause_on_its_own_line_even_if_the_cause_is_too_long() {
+        for cause in ["a is off".to_owned(), "a is off. ".repeat(100)] {
+            let details = incidents::join_cause_and_remedy(&cause, "Run `palisade unfence a`");
+            let stored = ObservedProblem::new("k", NotifyEvent::Alarm, "summary", &details).details;
+            let text = incidents::format_details(&stored);
+            assert!(text.starts_with("  a is off"), "{text}");
+            assert!(text.ends_with("\n  What to do: Run `palisade unfence a`\n"), "{text}");
+        }
+    }
 
     #[test]
     fn text_from_a_device_cannot_inject_mail_headers_or_lines() {

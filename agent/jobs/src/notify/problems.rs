@@ -40,18 +40,19 @@ pub(super) fn observe(status: &Status, rank: usize) -> Vec<ProblemCandidate> {
     let is_rank_zero = rank == 0;
     let peer_statuses =
         if is_rank_zero && status.quorate { query_unhealthy_members(status) } else { Vec::new() };
-    let cluster_verdict = ClusterVerdict::for_cluster(&with_guest_details(status), |name| {
+    let mut cluster_verdict = ClusterVerdict::for_cluster(&with_guest_details(status), |name| {
         peer_statuses.iter().any(|peer| peer.host == name)
     });
-    let peer_verdicts = peer_statuses.iter().map(|peer| (peer, ClusterVerdict::for_host(peer)));
+    let peer_problems: Vec<(&Status, Vec<Problem>)> =
+        peer_statuses.iter().map(|peer| (peer, cluster_verdict.add_details_from(peer))).collect();
 
     let rank_delay_ms = duration_ms(POLL_INTERVAL) * rank as u64;
     let mut candidates = Vec::new();
     if let Some(problem) = ups_incident::observe_ups_shutdown(status) {
         candidates.push(ProblemCandidate { problem, hold_ms: rank_delay_ms });
     }
-    for (reporter, verdict) in [(status, cluster_verdict)].into_iter().chain(peer_verdicts) {
-        for problem in verdict.problems.iter().filter(|problem| !problem.planned) {
+    for (reporter, problems) in [(status, cluster_verdict.problems)].into_iter().chain(peer_problems) {
+        for problem in problems.iter().filter(|problem| !problem.planned) {
             let mut observed = to_observed_problem(problem, reporter);
             let is_duplicate = candidates.iter().any(|candidate| candidate.problem.key == observed.key);
             let is_outage = !observed.down_workloads.is_empty();
@@ -106,12 +107,14 @@ fn with_guest_details(status: &Status) -> Status {
 fn to_observed_problem(problem: &Problem, status: &Status) -> ObservedProblem {
     let host = &status.host;
     let details = describe_details(problem);
+    // General advice does not count, so that another message follows once the actual remedy is known.
+    let has_remedy = problem.remedy.is_some() && !problem.has_generic_remedy;
     let cluster_problem = |key: String, event| ObservedProblem {
-        has_remedy: problem.remedy.is_some(),
+        has_remedy,
         ..ObservedProblem::new(&key, event, &problem.description, &details)
     };
     let host_alarm = |key: String| ObservedProblem {
-        has_remedy: problem.remedy.is_some(),
+        has_remedy,
         ..ObservedProblem::new(
             &key,
             NotifyEvent::Alarm,
@@ -166,23 +169,26 @@ fn to_observed_problem(problem: &Problem, status: &Status) -> ObservedProblem {
     }
 }
 
-/// Joins the remedy, the reason and the consequences of a problem. The remedy comes first, in case the text
-/// is truncated.
+/// Describes the causes of a problem, what the cluster is doing about it, and the remedy.
 fn describe_details(problem: &Problem) -> String {
     // Coverage gaps (workloads that could not fail over now) are left out, because they change with each step
     // of a failover and must not cause more messages.
-    let consequences = problem
-        .consequences
-        .iter()
+    let other_causes = problem
+        .shown_consequences()
         .filter(|consequence| !matches!(consequence.topic, ProblemTopic::CoverageGap(..)))
         .map(|consequence| &consequence.description);
-    let parts: Vec<&str> = [&problem.remedy, &problem.reason]
-        .into_iter()
-        .flatten()
-        .chain(consequences)
+    let sentences: Vec<&str> = problem
+        .reason
+        .iter()
+        .chain(other_causes)
+        .chain(&problem.cluster_response)
         .map(String::as_str)
         .collect();
-    parts.join(". ")
+    let cause = sentences.join(". ");
+    match &problem.remedy {
+        Some(remedy) => incidents::join_cause_and_remedy(&cause, remedy),
+        None => cause,
+    }
 }
 
 /// Finds the note of the plan or drill that has raised an alarm. The alarms of release 0.3 do not identify

@@ -247,7 +247,8 @@ fn every_alarm_is_sent_or_counted() {
     }
     let (_, last) = simulation.sent.last().unwrap();
     assert!(
-        last.text.contains("no message has room for: 8.") && last.text.ends_with("\nhttps://ha.lan:9754\n"),
+        last.text.contains("did not fit into any message: 8.")
+            && last.text.ends_with("\nhttps://ha.lan:9754\n"),
         "{}",
         last.text
     );
@@ -271,7 +272,7 @@ fn a_channel_is_told_how_many_notifications_it_has_missed() {
     simulation.hosts[0].1 = SendBehaviour::Works;
     simulation.run_for(200, &[]);
     let counts = simulation.sent.iter().filter_map(|(_, message)| {
-        message.text.split_once("did not take them: ")?.1[..1].parse::<usize>().ok()
+        message.text.split_once("did not accept them: ")?.1[..1].parse::<usize>().ok()
     });
     assert_eq!((simulation.sent.len(), counts.sum::<usize>()), (8, 3));
 }

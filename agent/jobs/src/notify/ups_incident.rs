@@ -29,7 +29,7 @@ pub(super) fn observe_ups_shutdown(status: &Status) -> Option<ObservedProblem> {
     }
 
     let details = format!(
-        "The order is from {}: {}. The workloads start by themselves when the power returns",
+        "The shutdown was requested by {}: {}. The workloads start automatically when the power returns",
         plan_run.ordered_by, plan_run.reason
     );
     // The key lists the hosts, so it changes if one of them stays on after all. The summary never changes,

@@ -80,7 +80,7 @@ impl FindingTracker {
             reading.is_alarm_redundant = false;
             reading = reading.with_finding(PartHealth::Warning, "", &warning);
         } else if is_overdue(check, now) && reading.state == PartHealth::Ok {
-            reading = reading.not_checked(&format!("the check `{check_name}` has not ended in time"));
+            reading = reading.not_checked(&format!("the check `{check_name}` timed out"));
         }
 
         let has_recovered = blocked_until.is_some();
@@ -119,7 +119,7 @@ impl FindingTracker {
                 && let Some(last_alarm) = alarms.last_mut()
             {
                 last_alarm.message +=
-                    &format!(". `palisade health {host}` shows {omitted_count} more of this kind");
+                    &format!(". Run `palisade health {host}` to see {omitted_count} more of this kind");
             }
         }
         alarms.sort_by_key(|alarm| alarm.code != AlarmCode::HostFailing);
@@ -200,7 +200,7 @@ fn advice(report: &PartReport, host: &str, drains_automatically: bool) -> String
     let accept_command = format!("`palisade health accept {host} {id}`");
     let mut advice = match state {
         PartHealth::HostFailing if drains_automatically => format!(
-            "Host {host} is about to fail. Its workloads move to healthier hosts. `palisade health {host}` shows any that have to stay"
+            "Host {host} is about to fail. Its workloads move to healthier hosts. Run `palisade health {host}` to see whether any have to stay"
         ),
         PartHealth::HostFailing => format!(
             "Host {host} is about to fail. To move its workloads away, run `palisade host drain {host}`"

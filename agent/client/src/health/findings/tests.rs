@@ -180,7 +180,7 @@ fn the_number_of_alarms_per_check_is_limited() {
     }
     let alarms = fixture.tracker.alarms("a", false, fixture.now);
     assert_eq!((alarms.len(), alarms[1].part.as_str()), (ALARMS_MAX, "Status#2"));
-    assert!(alarms[ALARMS_MAX - 1].message.ends_with("shows 392 more of this kind"));
+    assert!(alarms[ALARMS_MAX - 1].message.ends_with("to see 392 more of this kind"));
     assert_eq!(fixture.tracker.accept("Status#2", fixture.now).unwrap().len(), 1);
     assert!(
         fixture

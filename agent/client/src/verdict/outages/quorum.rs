@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use palisade_core::record::AlarmCode;
 
-use super::{Outage, Problem, join_sentences};
+use super::{Outage, Problem, QUORUM_NAME, advice, join_sentences};
 use crate::status::{HostState, LocalWorkloadState, Status};
 use crate::wording::{join_with_and, join_with_or};
 
@@ -29,13 +29,29 @@ pub(super) fn outage(status: &Status) -> Option<Outage<'_>> {
     let mut problem =
         Problem::outage(format!("{host} has no quorum, so it starts no workloads and fences no host"));
     problem.duration_ms = status.no_quorum_for_ms;
-    problem.reason = admission_alarm.map(|alarm| alarm.message.to_owned()).or_else(|| missing.describe(host));
-    problem.remedy = site_alarm.map(|alarm| alarm.message.to_owned()).or_else(|| missing.remedy());
+    let mut reasons = Vec::new();
+    let mut remedies = Vec::new();
+    if admission_alarm.is_none() {
+        reasons.extend(missing.describe(host));
+    }
+    for alarm in admission_alarm.iter().chain(&site_alarm) {
+        let (cause, remedy) = advice::split(alarm.message);
+        reasons.push(cause.to_owned());
+        remedies.extend(remedy);
+    }
+    problem.has_generic_remedy = remedies.is_empty();
+    if site_alarm.is_none() {
+        remedies.extend(missing.remedy());
+    }
+    problem.reason = join_sentences(&reasons);
+    problem.remedy = join_sentences(&remedies).or_else(|| {
+        Some("No action is needed yet. If this lasts, run `palisade status` on the other hosts".to_owned())
+    });
 
     let mut response = Vec::new();
     if admission_alarm.is_none() && !members.is_empty() {
         response.push(format!(
-            "{host} hears {}, and joins the cluster in a few seconds",
+            "{host} can reach {}, and joins the cluster in a few seconds",
             join_with_and(&members)
         ));
     }
@@ -43,7 +59,7 @@ pub(super) fn outage(status: &Status) -> Option<Outage<'_>> {
     problem.cluster_response = join_sentences(&response);
 
     Some(Outage {
-        title_names: vec!["quorum".to_owned()],
+        title_names: vec![QUORUM_NAME.to_owned()],
         problem,
         covered_alarms: admission_alarm.into_iter().chain(site_alarm).collect(),
         lost_hosts: [missing.silent, missing.joining, missing.unconnected].concat(),
@@ -95,15 +111,16 @@ impl MissingHosts {
     fn describe(&self, local_host: &str) -> Option<String> {
         let mut sentences = Vec::new();
         if !self.silent.is_empty() {
-            sentences.push(format!("{local_host} does not reach {}", join_with_and(&self.silent)));
+            sentences.push(format!("{local_host} cannot reach {}", join_with_and(&self.silent)));
         }
         if !self.joining.is_empty() {
-            let waits = if self.joining.len() == 1 { "is running and waits" } else { "are running and wait" };
+            let waits =
+                if self.joining.len() == 1 { "is running and waiting" } else { "are running and waiting" };
             sentences.push(format!("{} {waits} to join the cluster", join_with_and(&self.joining)));
         }
         if !self.unconnected.is_empty() {
             sentences.push(format!(
-                "{local_host} hears {}, but has no working connection in both directions",
+                "{local_host} receives heartbeats from {}, but the connection does not work in both directions",
                 join_with_and(&self.unconnected)
             ));
         }
