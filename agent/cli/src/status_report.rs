@@ -142,8 +142,12 @@ fn describe_problem(problem: &Problem, now: SystemTime) -> Vec<String> {
 
     let mut lines = Vec::new();
     if is_outage {
-        let duration = duration.map(|duration| format!(" {duration}")).unwrap_or_default();
-        lines.push(format!("{description}{duration}{code}"));
+        // Only "is down" can be continued with "for 6 min".
+        lines.push(match duration {
+            Some(duration) if description.ends_with(" down") => format!("{description} {duration}{code}"),
+            Some(duration) => format!("{description} ({duration}){code}"),
+            None => format!("{description}{code}"),
+        });
         lines.extend(reason.iter().map(|reason| format!("  {reason}")));
     } else {
         let label = if problem.planned { "PLANNED" } else { "ALARM" };

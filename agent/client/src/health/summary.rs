@@ -225,7 +225,7 @@ mod tests {
             ]),
             [
                 "Some parts of a and b are not checked (power, cooling): no BMC",
-                "Some parts of c are not checked (drives): sda sleeps. `palisade health c` shows 1 more"
+                "Some parts of c are not checked (drives): sda sleeps. Run `palisade health c` to see 1 more"
             ]
         );
     }

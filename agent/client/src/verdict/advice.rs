@@ -16,11 +16,12 @@ const INSTRUCTIONS: [&str; 32] = [
 const CONDITIONS: [&str; 7] = ["After", "For", "If", "On", "Once", "To", "When"];
 /// The ways in which advice begins after a colon. These are narrower than [`INSTRUCTIONS`], because a colon
 /// may also introduce another program's error, such as "start request repeated too quickly".
-const INSTRUCTIONS_AFTER_COLON: [&str; 11] = [
+const INSTRUCTIONS_AFTER_COLON: [&str; 12] = [
     "check the",
     "check its ",
     "correct its ",
     "first run `",
+    "install or ",
     "power it ",
     "power off the ",
     "repair the ",
@@ -83,12 +84,13 @@ fn first_word(text: &str) -> &str {
 pub(super) fn for_alarm(code: AlarmCode) -> Option<&'static str> {
     const BROKER_ADVICE: &str = "Check the broker, its address, its password and its certificate";
     const NETWORK_ADVICE: &str = "Check the host's network interface, cable and switch port";
-    const ADVICE: [(AlarmCode, &str); 9] = [
+    const ADVICE: [(AlarmCode, &str); 10] = [
         (AlarmCode::AddressUnreachable, NETWORK_ADVICE),
         (AlarmCode::ConfirmationWaits, "No action is needed yet"),
         (AlarmCode::LinkClosed, "Check the network interface, and the host's `links` in cluster.toml"),
         (AlarmCode::NetworkLost, NETWORK_ADVICE),
         (AlarmCode::NotAdmitted, "Start the missing hosts, or repair the network to them"),
+        (AlarmCode::PrivilegeMissing, "Start the agent with Palisade's own palisade.service"),
         (AlarmCode::RecordingFailed, "Free some space in /var/lib/palisade"),
         (AlarmCode::ReplicaBehind, "Run `palisade replica list` to see whether the replica is catching up"),
         (AlarmCode::WitnessBrokerFailed, BROKER_ADVICE),

@@ -1,11 +1,15 @@
 //! Finds the problems that need attention although they are not outages: alarms, missing hosts, failing
 //! probes, and things that an operator has switched off.
 
+use std::collections::BTreeMap;
+
 use palisade_config::{ClusterProbe, FailurePolicy};
 use palisade_core::health::{NOT_A_MEMBER, ProbeVerdict};
 use palisade_core::record::AlarmCode;
 
-use super::outages::{Outage, describe_fence_delay, host_in_fence_delay, site_lost_past_fence_delay};
+use super::outages::{
+    Outage, describe_fence_delay, host_in_fence_delay, join_sentences, site_lost_past_fence_delay,
+};
 use super::{ClusterCondition, Problem, ProblemTopic, causes, coverage};
 use crate::duration::format_duration;
 use crate::status::{
@@ -351,7 +355,7 @@ fn describe_absence(host: &HostStatus, status: &Status) -> Problem {
         )
     } else if host.state == HostState::Joining {
         (
-            format!("{name} is not a member yet, but its agent is running"),
+            format!("{name} is not a member yet, and is waiting to be admitted"),
             format!("If this lasts, run `palisade status` on {name} to see why"),
         )
     } else if host.state == HostState::Dead && host.has_left {
@@ -395,15 +399,20 @@ fn describe_host_in_fence_delay(host: &HostStatus, status: &Status) -> Problem {
 
 /// Says where the former workloads of a missing host run now, if any have failed over.
 fn describe_failover(host: &HostStatus, status: &Status) -> Option<String> {
-    let mut moves = Vec::new();
+    let mut workloads_by_new_host = BTreeMap::<&str, Vec<&str>>::new();
     for name in &host.last_workloads {
         if let Some(new_host) = status.workload_named(name).and_then(WorkloadStatus::running_host)
             && new_host != host.name
         {
-            moves.push(format!("{name} to {new_host}"));
+            workloads_by_new_host.entry(new_host).or_default().push(name);
         }
     }
-    if moves.is_empty() { None } else { Some(format!("Failed over: {}", moves.join(", "))) }
+    let mut sentences = Vec::new();
+    for (new_host, names) in workloads_by_new_host {
+        let has = if names.len() == 1 { "has" } else { "have" };
+        sentences.push(format!("{} {has} failed over to {new_host}", join_with_and(&names)));
+    }
+    join_sentences(&sentences)
 }
 
 fn unhealthy_members_problem(status: &Status) -> Option<Problem> {

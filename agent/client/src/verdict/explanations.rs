@@ -125,9 +125,13 @@ fn add_explanation(entry: &mut Problem, alarm: Problem) {
         entry.reason = join_sentences(&sentences);
     }
     if let Some(remedy) = &alarm.remedy {
+        // A workload that fails in the same way on several hosts needs only one remedy, whereas each missing
+        // host needs its own.
+        let is_known_kind = entry.absent_hosts.is_empty()
+            && entry.consequences.iter().any(|earlier| earlier.code == alarm.code);
         match &mut entry.remedy {
             Some(earlier) if !entry.has_generic_remedy => {
-                if !earlier.contains(remedy) {
+                if !is_known_kind && !earlier.contains(remedy) {
                     *earlier = format!("{earlier}. {remedy}");
                 }
             }

@@ -361,7 +361,7 @@ fn a_workload_that_fails_on_every_host_is_one_entry() {
     let [mut a, b, c] = ["a", "b", "c"].map(|host| {
         let mut status = Status { host: host.to_owned(), ..healthy_status() };
         status.workloads[0].busy_hosts.clear();
-        let message = format!("db failed on {host}. Fix the cause");
+        let message = format!("db failed on {host}. Fix the cause on {host}");
         add_alarm(&mut status, AlarmCode::WorkloadFailed, about_workload("db"), &message);
         status
     });
@@ -375,7 +375,7 @@ fn a_workload_that_fails_on_every_host_is_one_entry() {
     assert_eq!(shown_consequences(db), ["db failed on b", "db failed on c"]);
     assert_eq!(
         (db.remedy.as_deref(), db.shown_code()),
-        (Some("Fix the cause"), Some(AlarmCode::WorkloadFailed))
+        (Some("Fix the cause on a"), Some(AlarmCode::WorkloadFailed))
     );
 }
 
@@ -397,7 +397,7 @@ fn a_host_that_is_off_is_one_entry_with_the_most_specific_remedy() {
     add_alarm(&mut status, AlarmCode::LinkSilent, about_host("c"), "c is unreachable on link 1");
     let c = ClusterVerdict::from_status(&status).problems.remove(0);
     assert!(c.has_generic_remedy && c.remedy.as_ref().unwrap().contains("`palisade unfence c`"), "{c:?}");
-    assert_eq!(c.cluster_response.as_deref(), Some("Failed over: db to b"));
+    assert_eq!(c.cluster_response.as_deref(), Some("db has failed over to b"));
     assert_eq!((c.consequences.len(), c.shown_consequences().count()), (2, 0));
 
     add_alarm(&mut status, AlarmCode::HostQuarantined, about_host("c"), "c is quarantined. Find the cause");

@@ -85,8 +85,8 @@ mod tests {
             (["standby", "standby"], Some("b"), refused_for_usable_replica),
             (["standby", "standby"], None, refused_for_usable_replica),
             (["absent", "standby"], Some("a"), refused_for_usable_replica),
-            (["absent", "unknown"], Some("a"), Err("b does not tell")),
-            (["standby", "unknown"], Some("b"), Err("b does not tell")),
+            (["absent", "unknown"], Some("a"), Err("b has not reported whether")),
+            (["standby", "unknown"], Some("b"), Err("b has not reported whether")),
             (["absent", "partial"], Some("a"), Ok(SeedsAllReplicas)),
             (["standby", "absent"], Some("b"), Ok(SeedsAllReplicas)),
         ] {

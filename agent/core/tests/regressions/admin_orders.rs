@@ -326,7 +326,7 @@ fn an_order_warns_about_the_protection_that_it_removes() {
     assert!(
         bench.engine.protection_losses_of_stop()[0].starts_with("until a is back, no other host may fail")
     );
-    assert!(losses(&bench, &disarm(HOUR)).starts_with("for 1 h, lost hosts are not fenced"));
+    assert!(losses(&bench, &disarm(HOUR)).starts_with("for 1 h, unreachable hosts are not fenced"));
     assert_eq!(losses(&bench, &disarm(Duration(0))), "");
 
     // Host a is the last one that can run the workload. A signed remote order gets the same warning.

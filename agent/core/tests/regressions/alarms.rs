@@ -349,7 +349,7 @@ fn the_alarm_about_an_unkillable_workload_ends_when_the_workload_stops() {
     bench.process_actions();
     bench.report(WorkloadReport::StopFailed("no end".to_owned()));
     bench.report(WorkloadReport::StopFailed("in the kernel".to_owned()));
-    assert!(bench.has_alarm("workload w0 cannot be killed"));
+    assert!(bench.has_alarm("workload w0 may still be running on a, because it cannot be killed"));
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
     assert!(!bench.has_alarm("cannot be killed"));
 }

@@ -47,7 +47,7 @@ fn a_joining_host_counts_the_fences_that_its_peers_report() {
         bench.answer_order(&read_order, DeviceResponse::Reading(DeviceReading::On));
         bench.run_with_peers(200, &[b]);
         assert_eq!(bench.hosts_ordered_off(), expected_offs);
-        assert_eq!(bench.has_alarm("fence budget"), was_fenced);
+        assert_eq!(bench.has_alarm("automatic fencing is paused"), was_fenced);
     }
 }
 
@@ -182,7 +182,7 @@ fn an_operator_can_fence_a_host_although_the_budget_is_spent() {
     let [spared] = spared[..] else { panic!("{:?}", bench.hosts_ordered_off()) };
     let name = ["a", "b", "c", "d", "e"][usize::from(spared.host.number())];
     let remedy = format!(
-        "{name} is lost, and workload w0 waits until it is off. To power {name} off, run `palisade fence {name}`"
+        "{name} is unreachable, and workload w0 waits until it is off. To power {name} off, run `palisade fence {name}`"
     );
     assert!(bench.has_alarm(&remedy), "{:?}", bench.engine.status(Time(bench.now)).alarms);
     let request = || OrderRequest::Fence {

@@ -107,7 +107,10 @@ fn writes_that_wait_for_a_lost_standby_raise_an_alarm_until_it_is_confirmed_off(
     );
     shop.run_with_peers(2_000, None);
     let alarm = shop.alarm(AlarmCode::WritesWaitForReplica).unwrap();
-    assert!(alarm.starts_with("writes to shop wait for the replica on b, which does not follow"), "{alarm}");
+    assert!(
+        alarm.starts_with("writes to shop wait for the replica on b, which is not replicating"),
+        "{alarm}"
+    );
     assert!(
         alarm.contains("b must be confirmed off first") && alarm.contains("`palisade confirm b"),
         "{alarm}"
@@ -189,7 +192,7 @@ fn an_operator_chooses_the_data_when_replicas_have_diverged() {
 #[test]
 fn the_status_advises_adding_back_a_removed_host_that_has_the_data() {
     let only_b = sync_set(&[], 1, incarnation(HOST_B, 8), &[incarnation(HOST_B, 8)]);
-    for (hosts, remedy) in [("\"b\"", "Start b"), ("\"c\"", "Add b there again")] {
+    for (hosts, remedy) in [("\"b\"", "Start b"), ("\"c\"", "Add b back")] {
         let mut shop = Shop::with_workload(&WORKLOAD.replace("\"b\"", hosts), only_b.clone());
         shop.report(ReplicaReport::FoundOnDisk {
             state: ReplicaState::Partial,

@@ -277,7 +277,7 @@ fn safe_13_a_past_split_brain_is_detected_from_the_sync_sets() {
     assert_eq!(
         bench.count_events(|event| event
             .to_string()
-            .contains("split brain: workload shop has run on a while b")),
+            .contains("split brain: workload shop has run on a while it also ran on b")),
         1
     );
     assert_eq!(

@@ -36,7 +36,7 @@ pub(crate) fn safe_13_a_primary_drops_only_a_standby_that_has_promised_a_timeout
         shop.run_with_peers(continues_after_ms.unwrap_or(30_000), None);
         assert!(!has_removed_standby(&shop), "{configured:?} {promised:?}");
         let alarm = shop.alarm(AlarmCode::WritesWaitForReplica).unwrap();
-        assert_eq!(alarm.contains("standby_timeout"), continues_after_ms.is_some(), "{alarm}");
+        assert_eq!(alarm.contains("or stay unreachable for"), continues_after_ms.is_some(), "{alarm}");
         shop.run_with_peers(3_000, None);
         assert_eq!(has_removed_standby(&shop), continues_after_ms.is_some(), "{configured:?} {promised:?}");
     }

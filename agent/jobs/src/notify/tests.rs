@@ -229,7 +229,7 @@ fn the_workloads_of_a_lost_host_are_one_problem() {
         ]
     );
     assert!(
-        subjects.len() == 3 && simulation.sent[2].1.text.contains("g12. Of these, 10 run again"),
+        subjects.len() == 3 && simulation.sent[2].1.text.contains("g12. Of these, 10 are running again"),
         "{:?}",
         simulation.sent
     );
