@@ -145,7 +145,7 @@ pub fn unchecked_notes<'a>(statuses: impl IntoIterator<Item = &'a Status>) -> Ve
         );
         if parts.more > 0 {
             let host = if let [only] = hosts[..] { only } else { "HOST" };
-            note += &format!(". `palisade health {host}` shows {} more", parts.more);
+            note += &format!(". Run `palisade health {host}` to see {} more", parts.more);
         }
         notes.push(note);
     }
@@ -225,7 +225,7 @@ mod tests {
             ]),
             [
                 "Some parts of a and b are not checked (power, cooling): no BMC",
-                "Some parts of c are not checked (drives): sda sleeps. `palisade health c` shows 1 more"
+                "Some parts of c are not checked (drives): sda sleeps. Run `palisade health c` to see 1 more"
             ]
         );
     }

@@ -56,7 +56,7 @@ impl WorkloadStatus {
         }
         if let Some(replica) = other_replicas().find(|replica| replica.state == ReplicaRole::Unknown) {
             return Err(format!(
-                "{0} does not tell whether it has a replica of {name}. Start {0}, or take it out of the workload's `hosts`",
+                "{0} has not reported whether it has a replica of {name}. Start {0}, or take it out of the workload's `hosts`",
                 replica.host
             ));
         }
@@ -85,8 +85,8 @@ mod tests {
             (["standby", "standby"], Some("b"), refused_for_usable_replica),
             (["standby", "standby"], None, refused_for_usable_replica),
             (["absent", "standby"], Some("a"), refused_for_usable_replica),
-            (["absent", "unknown"], Some("a"), Err("b does not tell")),
-            (["standby", "unknown"], Some("b"), Err("b does not tell")),
+            (["absent", "unknown"], Some("a"), Err("b has not reported whether")),
+            (["standby", "unknown"], Some("b"), Err("b has not reported whether")),
             (["absent", "partial"], Some("a"), Ok(SeedsAllReplicas)),
             (["standby", "absent"], Some("b"), Ok(SeedsAllReplicas)),
         ] {
