@@ -22,10 +22,10 @@ use crate::command::{CommandError, CommandResult, print};
 use crate::config_files::JOURNAL_PATH;
 use segments::JournalRecord;
 
-/// Repeat an agent's decisions from its recorded inputs, and check that the decisions are the same.
+/// Replay an agent's recorded inputs, and check that they lead to the same decisions.
 ///
-/// Exit status 0: all decisions are as recorded, only a recording of an earlier release differs, or --set was given. 1: a decision differs
-/// in a recording of this version, or something cannot be replayed.
+/// Exits with 1 if a decision differs in a recording made by this version, or if a recording cannot be replayed. Differences that are due
+/// to --set or to an earlier release are listed, but the exit status is 0.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// What to replay: a segment of a recording, a directory of segments, an audit log's directory, or one audit log file with its recording

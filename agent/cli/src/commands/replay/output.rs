@@ -233,9 +233,9 @@ fn describe_input(input: &EngineInput) -> String {
             format!("answer of the witness to request {}", answer.request_seq)
         }
         EngineInput::RelayedLeft(member) => {
-            format!("word through the broker that host id {} has left", member.host.number())
+            format!("message through the broker that host id {} has left", member.host.number())
         }
-        EngineInput::RecordDurable(ticket) => format!("audit log write {} is on the disk", ticket.0),
+        EngineInput::RecordDurable(ticket) => format!("audit log write {} is on disk", ticket.0),
         EngineInput::JournalState(None) => "the audit log can be written again".to_owned(),
         EngineInput::JournalState(Some(error)) => format!("the audit log cannot be written: {error}"),
         EngineInput::DeviceAnswer(order, answer) => {
@@ -260,29 +260,29 @@ fn describe_input(input: &EngineInput) -> String {
         EngineInput::MustNotBeArmed(reasons) => {
             format!("reasons why this host must not join the cluster: {}", reasons.join("; "))
         }
-        EngineInput::WatchdogShortened(timeout) => format!("watchdog: its time-out is {timeout}"),
+        EngineInput::WatchdogShortened(timeout) => format!("the watchdog timeout is {timeout}"),
         EngineInput::WatchdogArmed(armed) => format!("watchdog: {armed:?}"),
         EngineInput::Request(request) => format!("operator's command: {request:?}"),
         EngineInput::RemoteOrder(order) => format!("signed command: {order:?}"),
         EngineInput::SilentLinks(peer, 0) => {
-            format!("no single link to host id {} has failed", peer.number())
+            format!("no link to host id {} has failed on its own", peer.number())
         }
         EngineInput::SilentLinks(peer, silent) => {
             let links = (0..u32::BITS).filter(|link| silent >> link & 1 == 1);
             let links: Vec<String> = links.map(|link| (link + 1).to_string()).collect();
             format!("host id {} is unreachable on link {}", peer.number(), links.join(", "))
         }
-        EngineInput::AboutToFail(true) => "a part shows that this host is about to fail".to_owned(),
-        EngineInput::AboutToFail(false) => "this host is no longer about to fail".to_owned(),
+        EngineInput::AboutToFail(true) => "a hardware fault predicts that this host will fail".to_owned(),
+        EngineInput::AboutToFail(false) => "this host is no longer predicted to fail".to_owned(),
         EngineInput::ExternalAlarms(true) => "this agent raised an alarm".to_owned(),
         EngineInput::ExternalAlarms(false) => "all alarms of this agent have cleared".to_owned(),
-        EngineInput::DisksFlushed(_) => "the writes of the killed workloads have ended".to_owned(),
-        EngineInput::GuestMemory(bytes) => format!("memory for guests: {} MiB", bytes >> 20),
+        EngineInput::DisksFlushed(_) => "the killed workloads have no more writes in progress".to_owned(),
+        EngineInput::GuestMemory(bytes) => format!("memory for VMs: {} MiB", bytes >> 20),
         EngineInput::OwnNeighbourInfo(own) => {
-            format!("this host has {} MAC addresses in the networks of workloads' addresses", own.macs.len())
+            format!("this host has {} MAC addresses on the networks of the virtual IPs", own.macs.len())
         }
         EngineInput::ReplicaReport(id, report) => {
-            format!("the replica of the data of workload {}: {report:?}", id.0)
+            format!("replica of workload {}: {report:?}", id.0)
         }
         EngineInput::Leave(reason) => format!("the agent must leave the cluster: {reason}"),
         EngineInput::Restart => "the agent is about to restart".to_owned(),

@@ -42,7 +42,7 @@ pub(super) fn find_replay_inputs(from: &Path) -> Result<ReplayInputs, CommandErr
             if direct_segments.is_empty() { segments_of_journal_dir(from) } else { direct_segments };
         if numbered_segments.is_empty() {
             return Err(CommandError::failed(format!(
-                "{}: this directory has no recording of an agent (*.seg or {DIR}/*.seg). A host keeps its recording in /var/lib/palisade/journal/{DIR}",
+                "{}: this directory contains no recording (*.seg or {DIR}/*.seg). A host keeps its recording in /var/lib/palisade/journal/{DIR}",
                 from.display()
             )));
         }

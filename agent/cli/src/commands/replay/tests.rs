@@ -144,5 +144,5 @@ fn missing_recording_is_explained() {
     let error = run(&options(dir.path().join("journal-000000000001.jsonl"), &[])).unwrap_err();
     assert!(error.message.contains("`palisade why` still explains"), "{}", error.message);
     let error = run(&options(dir.path().to_owned(), &[])).unwrap_err();
-    assert!(error.message.contains("this directory has no recording"), "{}", error.message);
+    assert!(error.message.contains("this directory contains no recording"), "{}", error.message);
 }
