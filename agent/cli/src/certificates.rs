@@ -26,6 +26,9 @@ pub(crate) struct JournalRange<'a> {
     pub(crate) subject: &'a str,
     /// The host that wrote the audit log.
     pub(crate) journal_host: &'a str,
+    /// What to print once the certificate has been written to a file.
+    pub(crate) summary: &'a str,
+    /// The description in the certificate's header.
     pub(crate) headline: &'a str,
     pub(crate) first_record: u64,
     pub(crate) last_record: u64,
@@ -48,12 +51,13 @@ pub(crate) fn export_drill(note_name: &str, output: &Path) -> Result<(), Command
 
     let (Some(first_record), Some((last_record, host, headline))) = (first_record, final_report) else {
         return Err(CommandError::failed(
-            "this host's audit log does not have the end of the drill. Run this command on a host that was a member then",
+            "this host's audit log does not include the end of the drill. Run this command on a host that was a member at that time",
         ));
     };
     let range = JournalRange {
         subject: note_name,
         journal_host: &host,
+        summary: &headline,
         headline: &headline,
         first_record,
         last_record,
@@ -68,7 +72,7 @@ pub(crate) fn write_certificate(
     config: &Path,
     output: Option<&Path>,
 ) -> CommandResult {
-    let JournalRange { subject, journal_host, headline, first_record, last_record } = *range;
+    let JournalRange { subject, journal_host, summary, headline, first_record, last_record } = *range;
     let copied = copy_records(journal, first_record)?;
     let last_included = copied.newest.0.min(first_record + copied.lines.len() as u64 - 1);
     if last_included < last_record {
@@ -92,7 +96,7 @@ pub(crate) fn write_certificate(
     // Verify the certificate now, so that the operator does not hand out an invalid one.
     if let Err(flaw) = certificate::verify(&bytes, &configured_operators(config)) {
         return Err(CommandError::failed(format!(
-            "no fence certificate was made, because the audit log was changed or damaged. Record {}: {flaw}. To check the whole audit log, run \
+            "no fence certificate was created, because the audit log was changed or damaged. Record {}: {flaw}. To check the whole audit log, run \
              `palisade audit verify {}`",
             first_record + flaw.line.saturating_sub(2),
             journal.display()
@@ -103,7 +107,7 @@ pub(crate) fn write_certificate(
         Some(path) => {
             write_new_file(path, &bytes)?;
             print(&format!(
-                "{headline}\nWrote the audit records {first_record} to {last_included} of host {journal_host} to {}. To check this file, run `palisade audit verify {}`\n",
+                "{summary}\nWrote the audit records {first_record} to {last_included} of host {journal_host} to {}. To check this file, run `palisade audit verify {}`\n",
                 path.display(),
                 path.display()
             ));

@@ -204,7 +204,7 @@ fn unknown_name(name: &str, hosts: &[String], workloads: &BTreeSet<String>) -> S
     let hosts = list(hosts.iter().map(String::as_str).collect());
     let workloads = list(workloads.iter().map(String::as_str).collect());
     format!(
-        "there is no host and no workload `{name}`. Hosts: {hosts}. Workloads: {workloads}. To see a single record, give its number"
+        "there is no host or workload named `{name}`. Hosts: {hosts}. Workloads: {workloads}. To see a single record, give its number"
     )
 }
 

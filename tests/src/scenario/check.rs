@@ -228,9 +228,9 @@ pub fn check(lab: &Lab, mark: &LabMark, condition: &Condition) -> Result<()> {
             ensure(count > 0, || format!("{host} has dropped no {reason} packets"))
         }
         Condition::WhyOutputContains(victim, host, expected_text) => {
-            let output = lab.run_cli(host, &["why", victim])?;
+            let output = lab.run_cli(host, &["why", victim, "--all"])?;
             ensure(output.text.contains(expected_text.as_str()), || {
-                format!("palisade why {victim}:\n{}", output.text)
+                format!("palisade why {victim} --all:\n{}", output.text)
             })
         }
         Condition::WhyOutputBegins(victim, host, expected_text) => {
@@ -338,15 +338,23 @@ fn only_fenced_host<'a>(lab: &Lab, mark: &LabMark, hosts: &'a [String]) -> Resul
 
 fn check_why_begins(lab: &Lab, victim: &str, host: &str, expected_text: &str) -> Result<()> {
     let output = lab.run_cli(host, &["why", victim])?;
-    let first = output.text.lines().next().unwrap_or_default();
-    ensure(starts_with_pattern(first, expected_text), || {
-        format!("palisade why {victim} on {host} begins: {first}")
+    let summary = output.text.split("\n\n").next().unwrap_or_default();
+    ensure(matches_summary(summary, expected_text), || {
+        format!("palisade why {victim} on {host} begins:\n{summary}")
     })
 }
 
-/// Whether `line` starts with `pattern`, in which `...` matches any text.
-fn starts_with_pattern(line: &str, pattern: &str) -> bool {
-    let mut rest = line;
+/// Whether `summary` starts with the first of the `patterns`, and contains the others in any order. The
+/// patterns are separated by ` | `.
+fn matches_summary(summary: &str, patterns: &str) -> bool {
+    let mut patterns = patterns.split(" | ");
+    patterns.next().is_some_and(|first| starts_with_pattern(summary, first))
+        && patterns.all(|pattern| starts_with_pattern(summary, &format!("...{pattern}")))
+}
+
+/// Whether `text` starts with `pattern`, in which `...` matches any text.
+fn starts_with_pattern(text: &str, pattern: &str) -> bool {
+    let mut rest = text;
     pattern.split("...").map(str::trim).enumerate().all(|(index, part)| {
         let found =
             if index == 0 { rest.strip_prefix(part) } else { rest.split_once(part).map(|(_, after)| after) };
@@ -491,7 +499,16 @@ fn json_strings(value: Option<&Value>) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::starts_with_pattern;
+    use super::{matches_summary, starts_with_pattern};
+
+    #[test]
+    fn further_patterns_match_anywhere_in_the_summary() {
+        let summary = "a was fenced\n  14:03:22  a was isolated by port-a\n  14:03:23  db was running on b";
+        assert!(matches_summary(summary, "a was fenced ... port-a"));
+        assert!(matches_summary(summary, "a was fenced | db ... on b | isolated"));
+        assert!(!matches_summary(summary, "a was fenced | db ... on c"));
+        assert!(!matches_summary(summary, "a was isolated | a was fenced"));
+    }
 
     #[test]
     fn pattern_fragments_must_match_in_order_from_the_start() {

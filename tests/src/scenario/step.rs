@@ -256,11 +256,11 @@ pub enum Condition {
     MonitoringHasAllRecords(Vec<String>),
     /// The host's metrics show that it has dropped packets for this reason.
     CountsDroppedPackets(String, String),
-    /// The output of `palisade why VICTIM` contains a text. The fields are the victim, the host to ask, and
-    /// the text.
+    /// The output of `palisade why VICTIM --all` contains a text. The fields are the victim, the host to
+    /// ask, and the text.
     WhyOutputContains(String, String, String),
-    /// Like `WhyOutputContains`, but the first line must start with the text, in which `...` matches
-    /// anything.
+    /// Like `WhyOutputContains`, but the summary must start with the text, in which `...` matches anything.
+    /// Further texts, each after ` | `, may be anywhere in the summary.
     WhyOutputBegins(String, String, String),
     /// Like `WhyOutputBegins`, for two hosts. The victim is the one that was fenced or, failing that, has no
     /// quorum. The other host is asked.

@@ -46,13 +46,13 @@ enum Command {
     Export(ExportOptions),
     /// Verify certificates or whole audit logs, offline. Certificates of several hosts are compared with each other.
     ///
-    /// Exit status 0: everything is valid. 1: something is not valid, and the first line that is not valid is named.
+    /// Exit status 0: everything is valid. 1: something is invalid, and the output names the first invalid line.
     Verify(VerifyOptions),
 }
 
 #[derive(Debug, Args)]
 struct ExportOptions {
-    /// A host, to export its last incident. Or the number of an audit record of another incident.
+    /// The host whose last incident to export, or the number of an audit record from another incident.
     #[arg(value_name = "HOST|RECORD")]
     about: String,
     /// The file for the certificate. An existing file is never overwritten. By default the certificate is printed.
@@ -92,7 +92,7 @@ fn export(options: &ExportOptions) -> CommandResult {
     let Some((first_record, last_record)) = records_to_export(&incident, &records) else {
         return Err(CommandError::failed(format!(
             "the audit log has no incident to export: {}. To list the incidents, run `palisade why`",
-            incident.headline
+            incident.summary.result
         )));
     };
     let journal_host =
@@ -100,6 +100,7 @@ fn export(options: &ExportOptions) -> CommandResult {
     let range = JournalRange {
         subject: &incident.host,
         journal_host,
+        summary: &incident.summary.to_string(),
         headline: &incident.headline,
         first_record,
         last_record,
@@ -199,7 +200,7 @@ fn describe_certificate(path: &Path, certificate: &VerifiedCertificate) -> Strin
         count => format!("followed by {count} more"),
     };
     let mut text = format!(
-        "{}: valid\n  audit records {} to {last_number} of host {}, none missing. When the certificate was made ({}), record {last_number} was {position}\n  hash of record {last_number}: {last_hash}\n  {}\n",
+        "{}: valid\n  audit records {} to {last_number} of host {}, none missing. When the certificate was created ({}), record {last_number} was {position}\n  hash of record {last_number}: {last_hash}\n  {}\n",
         path.display(),
         header.first_record_number,
         header.journal_host,
@@ -227,7 +228,8 @@ fn summarize_incident(certificate: &VerifiedCertificate) -> String {
         return drills::format_report(&drill).lines().map(sanitize_line).collect::<Vec<_>>().join("\n  ");
     }
     let timeline = incident::merge_journals(vec![certificate.records.clone()]);
-    incident::report_for_host(&timeline, subject, &incident::ClusterNames::default()).headline
+    let report = incident::report_for_host(&timeline, subject, &incident::ClusterNames::default());
+    report.summary.to_string().replace('\n', "\n  ")
 }
 
 fn describe_operator_action(action: &OperatorAction) -> String {

@@ -1,8 +1,8 @@
 //! `palisade why`: explains an incident from the audit log, which the code calls the journal.
 //!
-//! The output is meant to fit on one screen. It starts with the cause, continues with a timeline, and ends
-//! with the actions that the cluster decided not to take. If the timeline is too long, its least important
-//! steps are hidden. `palisade_journal::incident` analyses the records, and this module lays out the result.
+//! The output starts with a summary: the result, and the steps that led to it. It continues with the actions
+//! that the cluster decided not to take. `--all` adds a table of the incident's records.
+//! `palisade_journal::incident` analyses the records, and this module lays out the result.
 
 mod peer_journals;
 mod wording;
@@ -16,57 +16,35 @@ use palisade_client::duration::decimal_seconds;
 use palisade_journal::JournalLine;
 use palisade_journal::excerpt::{INCIDENTS_MAX, JournalSource as _, NEWEST_RECORD_COUNT};
 use palisade_journal::incident::selection::JournalExcerpt;
-use palisade_journal::incident::{self, ClusterNames, IncidentReport, TimelineStep};
+use palisade_journal::incident::{self, ClusterNames, IncidentReport, IncidentSummary, TimelineStep};
 
 use crate::command::{CommandError, CommandResult, print};
 use crate::config_files::{CONFIG_PATH, JOURNAL_PATH};
 use crate::incidents::{IncidentSubject, JournalRecords, find, load_cluster_names, read, read_for_subject};
 use crate::record_listing;
-use crate::terminal::{self, truncate, wrap};
+use crate::terminal::{self, wrap};
 
-/// The maximum length of the list of actions that the cluster decided not to take, if the output has to fit
-/// on the screen.
+/// The maximum length of the list of actions that the cluster decided not to take, unless `--all` is given.
 const MAX_ACTIONS_NOT_TAKEN: usize = 4;
-/// The timeline gets at least this many lines, however small the screen is.
-const MIN_TIMELINE_STEPS: usize = 5;
 
-/// The space that is available for the output.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct OutputSize {
-    /// The width of the terminal. `None` if the output is not a terminal.
-    columns: Option<usize>,
-    /// The height of the terminal. If there are too few rows, the least important lines are left out. With
-    /// `None`, all lines are printed.
-    rows: Option<usize>,
-}
-
-impl OutputSize {
-    /// Measures the terminal. A pipe gets the default number of rows and no limit on the width.
-    fn detect(show_all: bool) -> Self {
-        let size = terminal::size();
-        let rows = size.map_or(terminal::DEFAULT_ROWS, |(_, rows)| rows);
-        Self { columns: size.map(|(columns, _)| columns), rows: if show_all { None } else { Some(rows) } }
-    }
-}
-
-/// Explain what happened to a host, workload or site, and why. The command reads the audit log, and needs no running agent.
+/// Explain what happened to a host, workload or site, and why. Reads the audit log, and works without a running agent.
 ///
-/// The first line names the cause. The next lines list the steps with their times, as many as fit on the screen. The last lines say what
-/// was not done, and why. Without an argument, the command lists all incidents, one per line.
+/// The first line is the result. It is followed by each step with its time, and by what was not done and why. Without an argument, the
+/// command lists the incidents, one per line.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("why", "why web", "why b --all"))]
 pub(crate) struct Options {
-    /// A host, workload or site, to explain its last incident. Or the number of an audit record, such as 17 (b:17 if several audit logs are given).
+    /// The host, workload or site whose last incident to explain, or the number of an audit record, such as 17 (b:17 with several audit logs).
     #[arg(value_name = "HOST|WORKLOAD|SITE|RECORD")]
     about: Option<String>,
-    /// Print every step, even if it does not fit on the screen.
+    /// Also list the audit records of the incident. Without an argument, list the records instead of the incidents.
     #[arg(long)]
     all: bool,
     /// Print JSON, including the audit records.
     #[arg(long)]
     json: bool,
-    /// The directory of an audit log. May be repeated, for example with copies from other hosts. The records are then sorted by time. Without
-    /// this option, the other hosts are asked if the audit log of this host does not say why.
+    /// The directory of an audit log. Repeat it to merge logs that you copied from other hosts. By default, this host's log is read, and
+    /// the other hosts are queried if it does not explain the incident.
     #[arg(long, value_name = "DIR", default_value = JOURNAL_PATH)]
     journal: Vec<PathBuf>,
     /// The configuration, which says which host each fence device fences. Optional.
@@ -82,6 +60,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     }
 
     let names = load_cluster_names(config);
+    let subject_argument = about.as_deref().unwrap_or_default();
     let (mut records, subject) = read_for_subject(journal, &names, about.as_deref())?;
     let report = match subject {
         IncidentSubject::Everything => {
@@ -103,7 +82,8 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     if *json {
         print(&to_json(&report, &records)?);
     } else {
-        print(&render(&report, records.skipped_older_count, OutputSize::detect(*all)));
+        let layout = Layout { columns: terminal::size().map(|(columns, _)| columns), shows_all: *all };
+        print(&render(&report, subject_argument, records.skipped_older_count, layout));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -159,61 +139,71 @@ fn format_all_records(records: &JournalRecords, json: bool) -> Result<String, Co
     if json { json_line(&excerpt) } else { Ok(record_listing::render(&excerpt)) }
 }
 
-/// Formats an incident. `unread_count` is the number of older records that were not read.
-fn render(report: &IncidentReport, unread_count: u64, size: OutputSize) -> String {
-    let mut lines = match size.columns {
-        Some(columns) => wrap(&report.headline, columns),
-        None => vec![report.headline.clone()],
-    };
-    if report.timeline.is_empty() {
-        return format!("{}\n", lines.join("\n"));
-    }
-    lines.push(clip_line(&wording::describe_source(report, unread_count), size));
-    lines.push(String::new());
-
-    let mut footer = format_actions_not_taken(report, size);
-    // Four more rows are needed: the column headings, an empty line, the note about hidden steps, and the
-    // shell's prompt.
-    let reserved_rows = lines.len() + footer.len() + 4;
-    let max_steps =
-        size.rows.map_or(usize::MAX, |rows| rows.saturating_sub(reserved_rows).max(MIN_TIMELINE_STEPS));
-    let shown_steps = most_important_steps(&report.timeline, max_steps);
-    let hidden_count = report.timeline.len() - shown_steps.len();
-    if hidden_count > 0 {
-        let subject = report.workload.as_ref().or(report.site.as_ref()).unwrap_or(&report.host);
-        footer.push(clip_line(&wording::hidden_steps_note(hidden_count, subject), size));
-    }
-
-    lines.extend(timeline_table(report, &shown_steps, size));
-    lines.push(String::new());
-    lines.extend(footer);
-    lines.join("\n") + "\n"
+/// How an incident is printed.
+#[derive(Clone, Copy)]
+struct Layout {
+    /// The width of the terminal. `None` if the output is not a terminal.
+    columns: Option<usize>,
+    /// Whether to print every record, and every action that was not taken.
+    shows_all: bool,
 }
 
-fn timeline_table(report: &IncidentReport, shown_steps: &[&TimelineStep], size: OutputSize) -> Vec<String> {
-    let widest_reference =
-        report.timeline.iter().map(|step| record_reference(step).chars().count()).max().unwrap_or(0);
+/// Formats an incident. `subject` is the command's argument, and `unread_count` is the number of older
+/// records that were not read.
+fn render(report: &IncidentReport, subject: &str, unread_count: u64, layout: Layout) -> String {
+    let mut paragraphs = vec![format_summary(&report.summary, layout.columns)];
+    if !report.timeline.is_empty() {
+        if layout.shows_all {
+            paragraphs.push(format_record_table(&report.timeline));
+        }
+        if layout.shows_all || !report.actions_not_taken.is_empty() {
+            paragraphs.push(format_actions_not_taken(report, layout));
+        }
+        let mut footer = vec![wording::describe_source(report, unread_count)];
+        if !layout.shows_all {
+            footer.push(wording::records_hint(subject));
+        }
+        paragraphs.push(footer);
+    }
+    paragraphs.iter().map(|lines| lines.join("\n") + "\n").collect::<Vec<_>>().join("\n")
+}
+
+fn format_summary(summary: &IncidentSummary, columns: Option<usize>) -> Vec<String> {
+    let mut lines = wrap_after_margin("", &summary.result, columns);
+    for (margin, text) in summary.detail_lines() {
+        lines.extend(wrap_after_margin(&margin, text, columns));
+    }
+    lines
+}
+
+/// Wraps `text` to the width of the terminal. The first line starts with `margin`, and the others are
+/// indented as far.
+fn wrap_after_margin(margin: &str, text: &str, columns: Option<usize>) -> Vec<String> {
+    let Some(columns) = columns else { return vec![format!("{margin}{text}")] };
+    let width = margin.len();
+    let margins = std::iter::once(margin).chain(std::iter::repeat(""));
+    let lines = wrap(text, columns.saturating_sub(width));
+    margins.zip(lines).map(|(margin, line)| format!("{margin:width$}{line}")).collect()
+}
+
+fn format_record_table(steps: &[TimelineStep]) -> Vec<String> {
+    let widest_reference = steps.iter().map(|step| record_reference(step).chars().count()).max().unwrap_or(0);
     let width = widest_reference.max(wording::RECORD_COLUMN_HEADING.len());
     let mut lines = vec![format!(
         "{:>9} {:>8}  {:width$}  {}",
         wording::SECONDS_COLUMN_HEADING,
-        wording::LATER_COLUMN_HEADING,
+        wording::DELTA_COLUMN_HEADING,
         wording::RECORD_COLUMN_HEADING,
-        wording::WHAT_COLUMN_HEADING
+        wording::EVENT_COLUMN_HEADING
     )];
-
-    // The delay is measured from the previous visible step, so that the numbers on the screen add up.
-    let mut previous_ms = None;
-    for step in shown_steps {
-        let offset = format_seconds(step.since_start_ms);
-        let delay = format_seconds(previous_ms.map_or(0, |previous_ms| step.since_start_ms - previous_ms));
-        previous_ms = Some(step.since_start_ms);
-        let text = format!(
-            "{offset:>9} {delay:>8}  {:width$}  {}",
+    for step in steps {
+        lines.push(format!(
+            "{:>9} {:>8}  {:width$}  {}",
+            format_seconds(step.since_start_ms),
+            format_seconds(step.since_previous_ms),
             record_reference(step),
             wording::format_step(step)
-        );
-        lines.push(clip_line(&text, size));
+        ));
     }
     lines
 }
@@ -224,37 +214,19 @@ fn record_reference(step: &TimelineStep) -> String {
         .map_or_else(|| step.recorded_by.clone(), |number| format!("{}:{number}", step.recorded_by))
 }
 
-fn format_actions_not_taken(report: &IncidentReport, size: OutputSize) -> Vec<String> {
+fn format_actions_not_taken(report: &IncidentReport, layout: Layout) -> Vec<String> {
     if report.actions_not_taken.is_empty() {
         return vec![wording::NOTHING_WITHHELD_MESSAGE.to_owned()];
     }
-    let max_actions = if size.rows.is_some() { MAX_ACTIONS_NOT_TAKEN } else { usize::MAX };
+    let max_actions = if layout.shows_all { usize::MAX } else { MAX_ACTIONS_NOT_TAKEN };
     let mut lines = vec![wording::WITHHELD_HEADING.to_owned()];
-    lines.extend(
-        report.actions_not_taken.iter().take(max_actions).map(|text| clip_line(&format!("- {text}"), size)),
-    );
+    for action in report.actions_not_taken.iter().take(max_actions) {
+        lines.extend(wrap_after_margin("- ", action, layout.columns));
+    }
     if report.actions_not_taken.len() > max_actions {
         lines.push(wording::and_more_line(report.actions_not_taken.len() - max_actions));
     }
     lines
-}
-
-/// Truncates a line to the width of the terminal if the output has to fit on the screen. Otherwise the
-/// terminal wraps the line.
-fn clip_line(text: &str, size: OutputSize) -> String {
-    match size.columns {
-        Some(columns) if size.rows.is_some() => truncate(text, columns),
-        Some(_) | None => text.to_owned(),
-    }
-}
-
-/// Returns the `max_steps` most important steps, in chronological order.
-fn most_important_steps(steps: &[TimelineStep], max_steps: usize) -> Vec<&TimelineStep> {
-    let mut indices: Vec<usize> = (0..steps.len()).collect();
-    indices.sort_by_key(|index| steps.get(*index).map(|step| std::cmp::Reverse(step.importance)));
-    indices.truncate(max_steps);
-    indices.sort_unstable();
-    indices.into_iter().filter_map(|index| steps.get(index)).collect()
 }
 
 /// Formats milliseconds as seconds, such as `1.034`. Values of 1000 s or more are shown in minutes, such as
@@ -273,72 +245,9 @@ mod tests {
 
     use super::*;
 
-    fn step(at_ms: i64, importance: u8) -> TimelineStep {
-        let text = format!(
-            "something of weight {importance}, told at {at_ms} and in many more words than a terminal has columns for"
-        );
-        TimelineStep {
-            since_start_ms: at_ms,
-            since_previous_ms: 0,
-            recorded_by: "host-1".to_owned(),
-            record_number: Some(7),
-            text,
-            repeat_count: 1,
-            importance,
-        }
-    }
-
-    fn sample_report(step_count: usize) -> IncidentReport {
-        IncidentReport {
-            host: "host-2".to_owned(),
-            site: None,
-            workload: None,
-            incarnation: Some("0123456789abcdef".to_owned()),
-            cause: incident::IncidentCause::Fenced,
-            headline: "host-2 was fenced at 14:03:22: not heard for 1.02 s by host-1 (coordinator, quorate 2 of 3); proven off by \
-                       bmc-host-2 240 ms later (after 3 tries without a proof: no level could prove: bmc-host-2: no answer within \
-                       4000 ms); db runs on host-1, 1.31 s after host-2 was last heard"
-                .to_owned(),
-            started_at: Some("2026-11-30T14:03:22.000Z".to_owned()),
-            source_hosts: vec!["host-1".to_owned()],
-            timeline: (0..step_count).map(|index| step(i64::try_from(index).unwrap() * 17, (index % 11) as u8)).collect(),
-            actions_not_taken: (0..9).map(|index| format!("thing {index}: {}", "because ".repeat(20))).collect(),
-            record_indices: Vec::new(),
-            new_host_by_workload: Default::default(),
-            needs_other_journal: false,
-        }
-    }
-
-    #[test]
-    fn small_terminal_shows_the_most_important_steps() {
-        let small = OutputSize { columns: Some(80), rows: Some(24) };
-        for steps in [1, 5, 9, 40, 200] {
-            let output = render(&sample_report(steps), 3, small);
-            assert!(output.lines().count() <= 23, "{steps}: {}\n{output}", output.lines().count());
-            assert!(output.lines().all(|line| line.chars().count() <= 80), "{output}");
-            assert!(
-                output.starts_with(
-                    "host-2 was fenced at 14:03:22: not heard for 1.02 s by host-1 (coordinator,\n"
-                ),
-                "{output}"
-            );
-        }
-        let output = render(&sample_report(40), 0, small);
-        assert!(
-            output.contains("weight 10")
-                && !output.contains("weight 1,")
-                && output.contains("minor lines are hidden"),
-            "{output}"
-        );
-        let all = render(&sample_report(40), 0, OutputSize { columns: None, rows: None });
-        assert!(all.lines().next().unwrap().ends_with("last heard"), "the first line is whole");
-        assert!(all.contains("weight 1,") && all.contains("thing 8") && !all.contains("are hidden"), "{all}");
-    }
-
     /// The timeline is crowded: 200 workloads start shortly before host `b` is lost, and 200 more after it
     /// has been fenced.
-    #[test]
-    fn host_loss_and_fence_decision_are_never_hidden() {
+    fn crowded_report() -> IncidentReport {
         let with_many_workloads = |journal: JournalBuilder, name: &str| {
             (0..200).fold(journal, |journal, index| journal.with_running(20, &format!("{name}{index}")))
         };
@@ -349,17 +258,65 @@ mod tests {
             lost.with_fence_decision(10, "b", "not heard for 1030 ms").with_off_order(5, "b", "bmc-b");
         let fenced = fenced.with_proof(200, "b", "power_off", "bmc-b acknowledged the off and then read off");
         let records = incident::merge_journals(vec![with_many_workloads(fenced, "db").entries]);
-        let report = incident::report_for_host(&records, "b", &ClusterNames::default());
-        let output = render(&report, 0, OutputSize { columns: Some(80), rows: Some(24) });
-        for step in
-            ["loses b (unreachable for 1.02 s)", "decides to fence b", "PROOF power_off", "db199 is running"]
-        {
-            assert!(output.contains(step), "no {step}:\n{output}");
+        incident::report_for_host(&records, "b", &ClusterNames::default())
+    }
+
+    #[test]
+    fn crowded_incident_fits_on_a_small_terminal() {
+        let mut report = crowded_report();
+        report.actions_not_taken = (0..9).map(|index| format!("action {index}: a reason")).collect();
+        let output = render(&report, "b", 3, Layout { columns: Some(80), shows_all: false });
+        let expected = "\
+b was fenced, and 200 workloads moved to a
+  14:03:23  b became unreachable from a
+  14:03:24  a (coordinator, quorate with 2 of 3 votes) decided to fence b:
+            unreachable for 1.03 s
+  14:03:24  b was confirmed off by bmc-b, 205 ms after the decision
+  14:03:28  db0, db1, db2 and 197 more were running on other hosts, the last
+            5.23 s after b was last reachable
+
+Not done, and why:
+- action 0: a reason
+- action 1: a reason
+- action 2: a reason
+- action 3: a reason
+- and 5 more
+
+From the audit log of a, 2026-11-30. Times are UTC. 3 older records were not read.
+To see every record, run `palisade why b --all`.
+";
+        assert_eq!(output, expected);
+    }
+
+    #[test]
+    fn all_adds_every_record_and_every_action_not_taken() {
+        let mut report = crowded_report();
+        report.actions_not_taken = (0..9).map(|index| format!("action {index}: a reason")).collect();
+        let output = render(&report, "b", 0, Layout { columns: None, shows_all: true });
+        assert!(output.starts_with(&format!("{}\n\n", report.summary)), "{output}");
+        for text in [
+            "loses contact with b (unreachable for 1.02 s)",
+            "decides to fence b",
+            "PROOF power_off",
+            "db100 is running",
+            "db199 is running",
+            "- action 8",
+        ] {
+            assert!(output.contains(text), "no {text}:\n{output}");
         }
-        assert!(!output.contains("web"), "{output}");
-        let moved = "; db0, db1, db2 and 197 more run elsewhere, the last 5.23 s after b was last reachable";
-        assert!(report.headline.ends_with(moved), "{}", report.headline);
-        assert!(output.lines().count() <= 23, "{output}");
+        assert!(!output.contains("--all"), "{output}");
+    }
+
+    /// The web UI and other programs select steps by their importance.
+    #[test]
+    fn host_loss_and_fence_decision_are_the_most_important_records() {
+        let report = crowded_report();
+        let important = report.timeline.iter().filter(|step| step.importance >= 8);
+        let important = important.map(|step| step.text.as_str()).collect::<Vec<_>>().join("\n");
+        for text in ["loses contact with b (", "decides to fence b", "PROOF power_off", "db199 is running"] {
+            assert!(important.contains(text), "no {text}:\n{important}");
+        }
+        assert!(!important.contains("web") && important.lines().count() < 12, "{important}");
     }
 
     fn options(about: Option<&str>, journal: &Path) -> Options {
@@ -377,7 +334,7 @@ mod tests {
         let dir = TempDir::new();
         let error_for = |about: Option<&str>, dir: &Path| run(&options(about, dir)).unwrap_err().message;
         assert!(error_for(None, dir.path()).contains("the audit log is empty"));
-        assert!(error_for(Some("b"), dir.path()).contains("there is no host and no workload `b`"));
+        assert!(error_for(Some("b"), dir.path()).contains("there is no host or workload named `b`"));
         assert!(error_for(Some("12"), dir.path()).contains("there is no record with the number 12"));
         assert!(
             error_for(None, &dir.path().join("none"))
@@ -431,12 +388,7 @@ mod tests {
         }
         let records = read_for_subject(&[dir.path().to_owned()], &ClusterNames::default(), None).unwrap().0;
         let listed = format_overview(&records, &ClusterNames::default(), false).unwrap();
-        assert!(
-            listed.contains(
-                "  b was NOT fenced: no fence command has been sent yet; unreachable for 1.02 s, decided by a"
-            ),
-            "{listed}"
-        );
+        assert!(listed.contains("  b was NOT fenced: no fence command has been sent yet\n"), "{listed}");
         let report = incident::report_for_host(&records.records, "b", &ClusterNames::default());
         let output: serde_json::Value = serde_json::from_str(&to_json(&report, &records).unwrap()).unwrap();
         assert_eq!(
@@ -451,10 +403,12 @@ mod tests {
         };
         let fields = [
             "host", "life", "cause", "headline", "since", "told_by", "steps", "not_done", "records",
-            "left_out",
+            "left_out", "summary",
         ];
         assert_has_fields(&output, &fields);
         assert_has_fields(&output["steps"][0], &["at_ms", "after_ms", "by", "n", "text", "times", "weight"]);
+        assert_has_fields(&output["summary"], &["result", "steps", "notes"]);
+        assert_has_fields(&output["summary"]["steps"][0], &["time", "text"]);
         assert_has_fields(&output["records"][0], &["n", "time", "boot_ms", "host", "life", "event"]);
         let listed =
             serde_json::from_str(&format_overview(&records, &ClusterNames::default(), true).unwrap())

@@ -45,7 +45,7 @@ pub struct CertificateHeader {
     /// The host from whose journal the records were copied.
     #[serde(rename = "journal_of")]
     pub journal_host: String,
-    /// The first line that `palisade why` printed when the certificate was created.
+    /// The summary of the incident in one line. It is not compared with the records, so its wording may change.
     pub headline: String,
     /// The number of the first record.
     #[serde(rename = "first")]

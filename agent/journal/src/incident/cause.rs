@@ -1,21 +1,20 @@
-//! Classifies an incident, and composes its headline.
+//! Classifies an incident, and composes its summary.
 //!
 //! The facts are tested from the most serious to the least, and the first match determines the
-//! [`IncidentCause`]. The headline is a main statement followed by clauses, all of whose wording is in
-//! `wording::headline`.
+//! [`IncidentCause`]. The wording of the summary is in `wording::host`.
 
 use palisade_core::record::{
-    AdminChange, Alarm, AlarmCode, Dead, DeviceAnswerCode, Event, FenceDecided, Isolated, Operator,
-    OrderAnswered, OrderKind, ProofBasis, Started, View, Withheld, WithheldReason, WithheldStep,
+    AdminChange, Alarm, AlarmCode, Dead, DeviceAnswerCode, Event, FenceDecided, Operator, OrderAnswered,
+    OrderKind, ProofBasis, Started, View, Withheld, WithheldReason, WithheldStep,
 };
 use serde::Serialize;
 
-use super::TimedRecord;
 use super::facts::IncidentFacts;
 use super::grouping::MIN_SILENCE_MS;
 use super::typed_record::{HostExclusion, TypedRecord, VoteState};
-use super::wording::headline::{self as wording, FenceResult, join_clauses};
-use super::wording::{exclusion_order, not_healthy};
+use super::wording::host::{self as wording, FenceResult, OutageStart};
+use super::wording::{alarm_step, exclusion_step, not_healthy};
+use super::{IncidentSummary, SummaryStep, TimedRecord};
 
 /// The kind of incident.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -107,27 +106,30 @@ impl IncidentCause {
     }
 }
 
-/// Returns the cause of an incident and its headline.
-pub(crate) fn explain(facts: &IncidentFacts<'_>) -> (IncidentCause, String) {
-    let (cause, headline) = explain_without_site(facts);
+/// Returns the cause of an incident and its summary.
+pub(crate) fn explain(facts: &IncidentFacts<'_>) -> (IncidentCause, IncidentSummary) {
+    let (cause, summary) = explain_without_site(facts);
     if cause == IncidentCause::Alarm {
-        return (cause, headline);
+        return (cause, summary);
     }
-    (cause, join_clauses(headline, [facts.lost_site_alarm().as_ref().map(wording::lost_site)]))
+    (cause, summary.with_steps(facts.lost_site_alarm().as_ref().map(wording::lost_site)))
 }
 
 /// Like [`explain`], but does not mention a lost site.
-pub(super) fn explain_without_site(facts: &IncidentFacts<'_>) -> (IncidentCause, String) {
-    let (cause, headline) = explain_most_serious_fact(facts);
-    (
-        cause,
-        join_clauses(headline, [facts.absence_alarm().map(|alarm| wording::alarm_with_start_time(&alarm))]),
-    )
+pub(super) fn explain_without_site(facts: &IncidentFacts<'_>) -> (IncidentCause, IncidentSummary) {
+    let (cause, mut summary) = explain_most_serious_fact(facts);
+    if let Some(loss) = facts.contact_loss()
+        && loss.silent_ms >= MIN_SILENCE_MS
+        && facts.last_reached_ms().is_some()
+    {
+        summary = summary.with_steps([wording::became_unreachable(facts.host, &loss)]);
+    }
+    (cause, summary.with_steps(facts.absence_alarm().as_ref().map(alarm_step)))
 }
 
-fn explain_most_serious_fact(facts: &IncidentFacts<'_>) -> (IncidentCause, String) {
+fn explain_most_serious_fact(facts: &IncidentFacts<'_>) -> (IncidentCause, IncidentSummary) {
     if let Some(reboot) = facts.reboot() {
-        return explain_reboot(facts, reboot.timed, &reboot.reason);
+        return (IncidentCause::Rebooted, summarize_reboot(facts, reboot.timed, &reboot.reason));
     }
     if let Some(explanation) = explain_late_power_off(facts) {
         return explanation;
@@ -136,10 +138,10 @@ fn explain_most_serious_fact(facts: &IncidentFacts<'_>) -> (IncidentCause, Strin
         return explain_death(facts, &death);
     }
     if let Some(isolation) = facts.isolation_proof() {
-        return explain_isolation(facts, &isolation);
+        return (IncidentCause::Isolated, summarize_isolation(facts, isolation.timed));
     }
     if let Some(decision) = facts.fence_decision() {
-        return explain_missing_fence(facts, &decision);
+        return (IncidentCause::NotFenced, summarize_missing_fence(facts, &decision));
     }
     explain_from_own_journal(facts)
         .or_else(|| explain_contact_loss(facts))
@@ -147,21 +149,16 @@ fn explain_most_serious_fact(facts: &IncidentFacts<'_>) -> (IncidentCause, Strin
 }
 
 /// The host's own record of a reboot takes precedence over what other hosts concluded from its silence.
-fn explain_reboot(facts: &IncidentFacts<'_>, reboot: &TimedRecord, reason: &str) -> (IncidentCause, String) {
-    let confirmation =
-        facts.death_proof().map(|death| wording::confirmed_off_later(death.timed.time_ms - reboot.time_ms));
-    let statement = wording::rebooted(facts.host, reboot, reason);
-    (
-        IncidentCause::Rebooted,
-        join_clauses(statement, [confirmation, describe_recovery(facts, reboot.time_ms, reboot.time_ms)]),
-    )
+fn summarize_reboot(facts: &IncidentFacts<'_>, reboot: &TimedRecord, reason: &str) -> IncidentSummary {
+    let summary = wording::rebooted(facts.host, reboot, reason, facts.death_proof().map(|death| death.timed));
+    with_recovery(summary, facts, (OutageStart::Reboot, reboot.time_ms), reboot.time_ms)
 }
 
 /// Explains the case in which the host came back before its BMC had carried out the power-off order, and then
 /// left the cluster because the order could not be recalled.
-fn explain_late_power_off(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, String)> {
+fn explain_late_power_off(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, IncidentSummary)> {
     let death = facts.death_proof().filter(|death| matches!(death.basis, Some(ProofBasis::Left { .. })))?;
-    let decided_ms = facts.fence_decision()?.timed.time_ms;
+    let decision = facts.fence_decision()?;
     if !facts.was_ordered_off() || facts.fence_failures().is_some() {
         return None;
     }
@@ -169,71 +166,65 @@ fn explain_late_power_off(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, S
     let off_reading = facts.records_of_kind::<OrderAnswered>().find(|answer| {
         answer.answer_code == Some(DeviceAnswerCode::ReadsOff) && answer.timed.time_ms >= death.timed.time_ms
     });
-    let clauses = [
-        Some(wording::returned_before_power_off(facts.host, death.timed.time_ms - decided_ms)),
-        off_reading.map(|reading| {
-            wording::confirmed_off(
-                std::slice::from_ref(&reading.device),
-                reading.timed.time_ms - decided_ms,
-                None,
-            )
-        }),
-        describe_recovery(facts, outage_start_ms(facts).unwrap_or(decided_ms), decided_ms),
-    ];
     let (cause, result) = if off_reading.is_some() {
         (IncidentCause::Fenced, FenceResult::Fenced)
     } else {
-        (IncidentCause::Left, FenceResult::OrderedOff)
+        (IncidentCause::Left, FenceResult::LeftDuringFence)
     };
-    Some((cause, join_clauses(describe_fence_result(facts, result), clauses)))
+    let confirmation = off_reading.map(|reading| {
+        wording::confirmed_off(
+            facts.host,
+            std::slice::from_ref(&reading.device),
+            reading.timed,
+            Some(decision),
+        )
+    });
+    let summary = summarize_fence(facts, result)
+        .with_steps([wording::returned_before_power_off(facts.host, death.timed, Some(decision))])
+        .with_steps(confirmation);
+    let decided_ms = decision.timed.time_ms;
+    let start = outage_start(facts).unwrap_or((OutageStart::FenceDecision, decided_ms));
+    Some((cause, with_recovery(summary, facts, start, decided_ms)))
 }
 
-fn explain_death(facts: &IncidentFacts<'_>, death: &TypedRecord<'_, Dead>) -> (IncidentCause, String) {
+fn explain_death(
+    facts: &IncidentFacts<'_>,
+    death: &TypedRecord<'_, Dead>,
+) -> (IncidentCause, IncidentSummary) {
     let host = facts.host;
     let proof = death.timed;
-    let lost_ms = facts.last_reached_ms().unwrap_or(proof.time_ms);
-    let recovery_since = |lost_ms| describe_recovery(facts, lost_ms, proof.time_ms);
-    match death.basis.as_ref().unwrap_or(&ProofBasis::Other) {
+    let confirmation = (OutageStart::Confirmation, proof.time_ms);
+    let mut start = last_contact(facts).unwrap_or(confirmation);
+    let (cause, summary) = match death.basis.as_ref().unwrap_or(&ProofBasis::Other) {
         ProofBasis::DevicesReadOff { devices, was_already_off } => {
-            explain_power_off(facts, proof, devices, *was_already_off)
+            return explain_power_off(facts, proof, devices, *was_already_off);
         }
-        ProofBasis::Left { failed_probes } => explain_departure(facts, proof, failed_probes),
-        ProofBasis::Reborn => {
-            let isolation = facts.isolation_proof().map(|isolation| wording::isolated_before(&isolation));
-            (
-                IncidentCause::NewIncarnation,
-                join_clauses(
-                    wording::restarted_by_itself(host, proof),
-                    [describe_earlier_attempts(facts), isolation, recovery_since(lost_ms)],
-                ),
-            )
+        ProofBasis::Left { failed_probes } => {
+            return (IncidentCause::Left, summarize_departure(facts, proof, failed_probes));
         }
+        ProofBasis::Reborn => (
+            IncidentCause::NewIncarnation,
+            wording::restarted_by_itself(host, proof)
+                .with_steps(earlier_attempts_step(facts))
+                .with_steps(isolation_step(facts)),
+        ),
         ProofBasis::Operator { stated_by, statement } => {
-            let confirmation = wording::confirmed_by_operator(host, proof, stated_by, statement);
-            (
-                IncidentCause::ConfirmedByOperator,
-                join_clauses(confirmation, [describe_earlier_attempts(facts), recovery_since(proof.time_ms)]),
-            )
+            start = confirmation;
+            let summary = wording::confirmed_by_operator(host, proof, stated_by, statement);
+            (IncidentCause::ConfirmedByOperator, summary.with_steps(earlier_attempts_step(facts)))
         }
         ProofBasis::Watchdog { silent_ms, bound_ms } => {
-            let statement = wording::reset_by_watchdog(host, proof, *silent_ms, *bound_ms);
-            (
-                IncidentCause::WatchdogReset,
-                join_clauses(statement, [describe_earlier_attempts(facts), recovery_since(lost_ms)]),
-            )
+            let summary = wording::reset_by_watchdog(host, proof, *silent_ms, *bound_ms);
+            (IncidentCause::WatchdogReset, summary.with_steps(earlier_attempts_step(facts)))
         }
-        ProofBasis::ReportedByPeer { reported_by } => (
-            IncidentCause::ProvenDeadByPeer,
-            join_clauses(wording::confirmed_by_peer(host, proof, reported_by), [recovery_since(lost_ms)]),
-        ),
-        ProofBasis::Other => (
-            IncidentCause::ProvenDeadByPeer,
-            join_clauses(
-                wording::confirmed_by_evidence(host, proof, &death.evidence),
-                [recovery_since(lost_ms)],
-            ),
-        ),
-    }
+        ProofBasis::ReportedByPeer { reported_by } => {
+            (IncidentCause::ProvenDeadByPeer, wording::confirmed_by_peer(host, proof, reported_by))
+        }
+        ProofBasis::Other => {
+            (IncidentCause::ProvenDeadByPeer, wording::confirmed_by_evidence(host, proof, &death.evidence))
+        }
+    };
+    (cause, with_recovery(summary, facts, start, proof.time_ms))
 }
 
 fn explain_power_off(
@@ -241,72 +232,103 @@ fn explain_power_off(
     proof: &TimedRecord,
     devices: &[String],
     was_already_off: bool,
-) -> (IncidentCause, String) {
+) -> (IncidentCause, IncidentSummary) {
+    let host = facts.host;
     let (cause, result) = if was_already_off {
         (IncidentCause::FoundOff, FenceResult::FoundOff)
     } else {
         (IncidentCause::Fenced, FenceResult::Fenced)
     };
     let decision = facts.fence_decision();
-    let decided_ms = decision.map_or(proof.time_ms, |decision| decision.timed.time_ms);
-    let failures = facts.fence_failures().map(|(count, last)| wording::after_failures(count, last));
-    let clauses = [
-        facts.alarm(AlarmCode::FencingSuspended).map(|alarm| wording::fence_delayed(&alarm)),
-        facts.wait_before_fence().map(|(decider, waited_ms)| wording::waited_for_return(decider, waited_ms)),
-        facts
-            .isolation_proof()
-            .map(|isolation| wording::isolated_later(&isolation, isolation.timed.time_ms - decided_ms)),
-        Some(wording::confirmed_off(devices, proof.time_ms - decided_ms, failures)),
-        describe_quarantine(facts, proof),
-        describe_recovery(
-            facts,
-            outage_start_ms(facts).unwrap_or(decided_ms),
-            facts.contact_loss().map_or(decided_ms, |loss| loss.record.time_ms),
-        ),
-    ];
-    (cause, join_clauses(describe_fence_result(facts, result), clauses))
+    let mut summary = summarize_fence(facts, result)
+        .with_steps(
+            facts.alarm(AlarmCode::FencingSuspended).map(|alarm| wording::fence_delayed(host, &alarm)),
+        )
+        .with_steps(isolation_step(facts))
+        .with_steps([wording::confirmed_off(host, devices, proof, decision)]);
+    if let Some(quarantine) = withheld_for(facts, WithheldReason::Quarantined) {
+        summary = wording::with_quarantine(summary, host, quarantine, facts.unfence_order(proof));
+    }
+
+    let (fallback_start, decided_ms) = match decision {
+        Some(decision) => (OutageStart::FenceDecision, decision.timed.time_ms),
+        None => (OutageStart::Confirmation, proof.time_ms),
+    };
+    let start = outage_start(facts).unwrap_or((fallback_start, decided_ms));
+    let moves_start_ms = facts.contact_loss().map_or(decided_ms, |loss| loss.record.time_ms);
+    (cause, with_recovery(summary, facts, start, moves_start_ms))
 }
 
-fn explain_isolation(
-    facts: &IncidentFacts<'_>,
-    isolation: &TypedRecord<'_, Isolated>,
-) -> (IncidentCause, String) {
-    let lost_ms = outage_start_ms(facts).unwrap_or(isolation.timed.time_ms);
-    let clauses = [
-        facts.wait_before_fence().map(|(decider, waited_ms)| wording::waited_for_return(decider, waited_ms)),
-        facts.fence_failures().map(|(count, last)| wording::after_failures(count, last)),
-        Some(wording::isolated(isolation)),
-        Some(wording::may_still_be_running()),
-        describe_recovery(facts, lost_ms, isolation.timed.time_ms),
-    ];
-    (IncidentCause::Isolated, join_clauses(describe_fence_result(facts, FenceResult::Isolated), clauses))
+fn summarize_isolation(facts: &IncidentFacts<'_>, isolation: &TimedRecord) -> IncidentSummary {
+    let summary = summarize_fence(facts, FenceResult::Isolated).with_steps(isolation_step(facts));
+    let start = outage_start(facts).unwrap_or((OutageStart::Isolation, isolation.time_ms));
+    with_recovery(summary, facts, start, isolation.time_ms)
 }
 
-/// Describes what was done to the host, who decided it, and why.
-fn describe_fence_result(facts: &IncidentFacts<'_>, result: FenceResult) -> String {
+/// Says what was done to the host, who decided it and why, and which attempts failed.
+fn summarize_fence(facts: &IncidentFacts<'_>, result: FenceResult) -> IncidentSummary {
     let decision = facts.fence_decision();
-    let decision_text = decision.map(|decision| describe_decision(facts, &decision)).unwrap_or_default();
-    wording::fenced(facts.host, result, decision.as_ref(), &decision_text)
+    let summary = wording::fence_result(facts.host, result, decision);
+    let summary = match decision {
+        Some(decision) => summary.with_steps(decision_steps(facts, &decision)),
+        None => summary.with_note(wording::unknown_decider(facts.host)),
+    };
+    summary.with_steps(failed_attempts_step(facts))
 }
 
-fn describe_decision(facts: &IncidentFacts<'_>, decision: &TypedRecord<'_, FenceDecided>) -> String {
-    let quorum = facts.votes(decision.timed.writer(), decision.timed).filter(VoteState::is_quorate);
-    wording::fence_decision(decision, facts.is_by_coordinator(decision.timed), quorum)
+/// Returns the wait for the host to return, if there was one, and the decision to fence it.
+fn decision_steps(facts: &IncidentFacts<'_>, decision: &TypedRecord<'_, FenceDecided>) -> Vec<SummaryStep> {
+    let record = decision.timed;
+    let mut steps = Vec::new();
+    if let Some(waited_ms) = facts.wait_before_fence_ms() {
+        steps.push(wording::waited_for_return(facts.host, record, waited_ms));
+    }
+    let quorum = facts.votes(record.writer(), record).filter(VoteState::is_quorate);
+    steps.push(wording::fence_decision(facts.host, decision, facts.is_by_coordinator(record), quorum));
+    steps
+}
+
+fn failed_attempts_step(facts: &IncidentFacts<'_>) -> Option<SummaryStep> {
+    let (count, last) = facts.fence_failures()?;
+    Some(wording::failed_attempts(facts.host, count, &last))
+}
+
+fn isolation_step(facts: &IncidentFacts<'_>) -> Option<SummaryStep> {
+    Some(wording::isolated(facts.host, &facts.isolation_proof()?, facts.fence_decision()))
+}
+
+/// Says why fencing had not succeeded before another kind of proof arrived.
+fn earlier_attempts_step(facts: &IncidentFacts<'_>) -> Option<SummaryStep> {
+    match withheld_for(facts, WithheldReason::ShadowMode) {
+        Some(record) => Some(wording::skipped_in_shadow_mode(facts.host, record)),
+        None => failed_attempts_step(facts),
+    }
+}
+
+/// Returns the first record of an action that was withheld for `reason`.
+fn withheld_for<'a>(facts: &IncidentFacts<'a>, reason: WithheldReason) -> Option<&'a TimedRecord> {
+    let withheld = facts.records_of_kind::<Withheld>().find(|withheld| withheld.reason == Some(reason))?;
+    Some(withheld.timed)
 }
 
 /// Returns when an operator ordered the fence, or else when the host was last reachable.
-fn outage_start_ms(facts: &IncidentFacts<'_>) -> Option<i64> {
-    let ordered_ms =
-        facts.fence_decision().filter(TypedRecord::is_by_operator).map(|decision| decision.timed.time_ms);
-    ordered_ms.or(facts.last_reached_ms())
+fn outage_start(facts: &IncidentFacts<'_>) -> Option<(OutageStart, i64)> {
+    match facts.fence_decision().filter(TypedRecord::is_by_operator) {
+        Some(decision) => Some((OutageStart::FenceRequest, decision.timed.time_ms)),
+        None => last_contact(facts),
+    }
 }
 
-/// Explains that the host left the cluster voluntarily. `departure_record` is the record that shows it.
-fn explain_departure(
+fn last_contact(facts: &IncidentFacts<'_>) -> Option<(OutageStart, i64)> {
+    Some((OutageStart::LastContact, facts.last_reached_ms()?))
+}
+
+/// Describes a host that left the cluster voluntarily. `departure_record` is the record that shows it.
+fn summarize_departure(
     facts: &IncidentFacts<'_>,
     departure_record: &TimedRecord,
     failed_probes: &[String],
-) -> (IncidentCause, String) {
+) -> IncidentSummary {
     let maintenance_order =
         facts.records_of_kind::<Operator>().rfind(|order| order.is_granted(OrderKind::MaintenanceOn));
     let is_maintenance = maintenance_order.is_some() || facts.alarm(AlarmCode::HostInMaintenance).is_some();
@@ -326,33 +348,28 @@ fn explain_departure(
     } else {
         None
     };
+    let summary = wording::left_cluster(facts.host, departure_record, reason.as_deref())
+        .with_cause(order.as_ref().map(exclusion_step));
 
     // A workload that stops early may run elsewhere before the host has finished leaving.
     let first_record =
         departure.map(|departure| departure.timed).or(maintenance_order.map(|order| order.timed));
-    let recovery =
-        describe_recovery(facts, departure_record.time_ms, first_record.unwrap_or(departure_record).time_ms);
-    let clauses =
-        [Some(wording::fence_not_needed(facts.host)), order.as_ref().map(exclusion_order), recovery];
-    (
-        IncidentCause::Left,
-        join_clauses(wording::left_cluster(facts.host, departure_record, reason.as_deref()), clauses),
-    )
+    let start = (OutageStart::Departure, departure_record.time_ms);
+    with_recovery(summary, facts, start, first_record.unwrap_or(departure_record).time_ms)
 }
 
-/// Explains a fence that was decided, but has produced no proof.
-fn explain_missing_fence(
+/// Describes a fence that was decided, but has produced no proof.
+fn summarize_missing_fence(
     facts: &IncidentFacts<'_>,
     decision: &TypedRecord<'_, FenceDecided>,
-) -> (IncidentCause, String) {
-    let statement = wording::not_fenced(facts.host, &describe_fence_obstacle(facts));
-    let duplicate_host =
-        facts.alarm(AlarmCode::DuplicateHost).map(|alarm| wording::alarm_with_start_time(&alarm));
-    let request = wording::fence_requested(decision, &describe_decision(facts, decision));
-    (IncidentCause::NotFenced, join_clauses(statement, [duplicate_host, Some(request)]))
+) -> IncidentSummary {
+    summarize_fence_obstacle(facts)
+        .with_cause(decision_steps(facts, decision).into_iter().chain(failed_attempts_step(facts)))
+        .with_steps(facts.alarm(AlarmCode::DuplicateHost).as_ref().map(alarm_step))
 }
 
-fn describe_fence_obstacle(facts: &IncidentFacts<'_>) -> String {
+fn summarize_fence_obstacle(facts: &IncidentFacts<'_>) -> IncidentSummary {
+    let host = facts.host;
     let blocking_reasons = [
         WithheldReason::ShadowMode,
         WithheldReason::Disarmed,
@@ -369,76 +386,53 @@ fn describe_fence_obstacle(facts: &IncidentFacts<'_>) -> String {
     if let Some(blocked) = blocked
         && blocked.reason == Some(WithheldReason::ShadowMode)
     {
-        wording::withheld_reason(&blocked)
+        wording::fence_withheld(host, &blocked)
     } else if let Some(abandoned) = abandoned {
-        let reason = wording::withheld_reason(&abandoned);
-        let device_answer = match facts.fence_failures() {
-            Some((_, last_failure)) => Some(wording::answers_or_failure(last_failure)),
-            None => facts.last_off_answer().map(wording::device_answer),
-        };
-        match device_answer {
-            Some(answer) => wording::reason_with_device_answer(&reason, &answer),
-            None => reason,
-        }
+        // The step about a failed attempt already has the answers of the devices.
+        let answer = if facts.fence_failures().is_none() { facts.last_off_answer() } else { None };
+        wording::fence_abandoned(host, &abandoned)
+            .with_steps(answer.map(|answer| wording::power_off_answer(host, &answer)))
     } else if let Some(blocked) = blocked {
-        wording::withheld_reason(&blocked)
-    } else if let Some((count, last_failure)) = facts.fence_failures() {
-        wording::repeated_failure(count, last_failure)
+        wording::fence_withheld(host, &blocked)
+    } else if let Some((_, last_failure)) = facts.fence_failures() {
+        wording::fence_failed(host, &last_failure)
     } else if facts.was_ordered_off() {
-        wording::NO_ANSWER_YET.to_owned()
+        wording::not_fenced(host, wording::NO_ANSWER_YET)
     } else {
-        wording::NO_ORDER_YET.to_owned()
+        wording::not_fenced(host, wording::NO_ORDER_YET)
     }
 }
 
 /// Explains an incident that the host's own journal shows: it killed its workloads, left, evacuated them, or
 /// lost its quorum.
-fn explain_from_own_journal(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, String)> {
+fn explain_from_own_journal(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, IncidentSummary)> {
     let host = facts.host;
-    let quorum_clause =
-        |record: &TimedRecord| wording::quorum_clause(facts.votes(host, record), &facts.lost_hosts(record));
+    let votes_step = |record: &TimedRecord| {
+        wording::votes_and_lost_hosts(host, record, facts.votes(host, record), &facts.lost_hosts(record))
+    };
     if let Some(self_fence) = facts.self_fence(host) {
-        return Some((
-            IncidentCause::SelfFenced,
-            wording::self_fenced(
-                host,
-                self_fence.timed,
-                &self_fence.reason,
-                &quorum_clause(self_fence.timed),
-            ),
-        ));
+        let summary = wording::self_fenced(host, &self_fence).with_cause(votes_step(self_fence.timed));
+        return Some((IncidentCause::SelfFenced, summary));
     }
     if let Some(departure) = facts.departure() {
-        return Some(explain_departure(facts, departure.timed, &[]));
+        return Some((IncidentCause::Left, summarize_departure(facts, departure.timed, &[])));
     }
     if let Some((record, reason, is_drained)) = facts.first_evacuated_workload() {
         let order = if is_drained { facts.exclusion_order(HostExclusion::Drained, record) } else { None };
-        let order = order.as_ref().map(exclusion_order);
-        let clauses = [
-            Some(wording::fence_not_needed(host)),
-            order,
-            describe_recovery(facts, record.time_ms, record.time_ms),
-        ];
-        return Some((IncidentCause::Drained, join_clauses(wording::drained(host, record, reason), clauses)));
+        let summary = wording::evacuated(host, record, reason).with_cause(order.as_ref().map(exclusion_step));
+        let start = (OutageStart::Evacuation, record.time_ms);
+        return Some((IncidentCause::Drained, with_recovery(summary, facts, start, record.time_ms)));
     }
     let (start, end_ms) = facts.quorum_outage()?;
-    Some((IncidentCause::NoQuorum, wording::no_quorum(host, start, end_ms, &quorum_clause(start))))
+    Some((IncidentCause::NoQuorum, wording::no_quorum(host, start, end_ms).with_cause(votes_step(start))))
 }
 
 /// Explains a host that became unreachable for another host, if the given journals contain no decision to
 /// fence it.
-fn explain_contact_loss(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, String)> {
+fn explain_contact_loss(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, IncidentSummary)> {
     let host = facts.host;
     let loss = facts.contact_loss()?;
     let observer = loss.record.writer();
-    let silent_ms = if loss.silent_ms >= MIN_SILENCE_MS { Some(loss.silent_ms) } else { None };
-    let loss_clause = wording::contact_lost(loss.record, silent_ms);
-    if let Some(alarm) = facts.alarm(AlarmCode::FencingSuspended) {
-        return Some((
-            IncidentCause::NotFenced,
-            join_clauses(wording::not_fenced(host, &alarm.message), [Some(loss_clause)]),
-        ));
-    }
     let mut later_views =
         facts.records_of_kind::<View>().skip_while(|view| !std::ptr::eq(view.timed, loss.record)).skip(1);
     let view_after_return = later_views
@@ -446,28 +440,26 @@ fn explain_contact_loss(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, Str
     let last_record = facts.records.last().copied().unwrap_or(loss.record);
     let end_record = view_after_return.map_or(last_record, |view| view.timed);
     let votes = facts.stable_votes(observer, loss.record.time_ms, end_record.time_ms);
-    if let Some(votes) = votes.filter(|votes| !votes.is_quorate()) {
+
+    let (cause, summary) = if let Some(alarm) = facts.alarm(AlarmCode::FencingSuspended) {
+        (IncidentCause::NotFenced, wording::fencing_suspended(host, &alarm))
+    } else if let Some(votes) = votes.filter(|votes| !votes.is_quorate()) {
         let self_fence = facts.self_fence(observer).map(|end| end.timed);
-        let statement = wording::not_fenced_without_quorum(host, observer, &votes, self_fence);
-        return Some((IncidentCause::NotFenced, join_clauses(statement, [Some(loss_clause)])));
-    }
-    if let Some(view_after_return) = view_after_return {
-        let statement = wording::not_fenced(
-            host,
-            &wording::returned_later(view_after_return.timed.time_ms - loss.record.time_ms),
-        );
-        return Some((IncidentCause::NotFenced, join_clauses(statement, [Some(loss_clause)])));
-    }
-    Some((IncidentCause::Lost, wording::lost_without_decision(host, &loss_clause, observer)))
+        (IncidentCause::NotFenced, wording::not_fenced_without_quorum(host, observer, &votes, self_fence))
+    } else if let Some(view_after_return) = view_after_return {
+        (IncidentCause::NotFenced, wording::returned(host, loss.record, view_after_return.timed))
+    } else {
+        (IncidentCause::Lost, wording::lost_without_decision(host, observer))
+    };
+    Some((cause, summary.with_cause([wording::contact_lost(host, &loss)])))
 }
 
-fn explain_minor_incident(facts: &IncidentFacts<'_>) -> (IncidentCause, String) {
+fn explain_minor_incident(facts: &IncidentFacts<'_>) -> (IncidentCause, IncidentSummary) {
     let host = facts.host;
     if let Some(request) = facts.records_of_kind::<Operator>().next_back() {
-        return match request.refusal {
-            Some(_) => (IncidentCause::OrderRefused, wording::order_refused(host, &request)),
-            None => (IncidentCause::OrderGranted, wording::order_granted(&request)),
-        };
+        let cause =
+            if request.refusal.is_some() { IncidentCause::OrderRefused } else { IncidentCause::OrderGranted };
+        return (cause, wording::operator_command(host, &request));
     }
     if let Some(withheld) = facts.records_of_kind::<Withheld>().next_back() {
         return (IncidentCause::NotFenced, wording::action_withheld(host, &withheld));
@@ -503,41 +495,26 @@ fn explain_minor_incident(facts: &IncidentFacts<'_>) -> (IncidentCause, String) 
 }
 
 /// Explains a drain or maintenance for which the given journals contain only the order.
-fn explain_exclusion(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, String)> {
+fn explain_exclusion(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, IncidentSummary)> {
     let change = facts.records_of_kind::<AdminChange>().next()?.timed;
     let (order, reason) = match facts.exclusion_order(HostExclusion::Drained, change) {
         Some(order) => (order, wording::DRAINED_REASON),
         None => (facts.exclusion_order(HostExclusion::InMaintenance, change)?, wording::MAINTENANCE_REASON),
     };
-    let statement = wording::host_excluded(facts.host, order.record(), reason);
-    Some((IncidentCause::Drained, join_clauses(statement, [Some(exclusion_order(&order))])))
+    Some((
+        IncidentCause::Drained,
+        wording::host_excluded(facts.host, reason).with_steps([exclusion_step(&order)]),
+    ))
 }
 
-/// Describes why fencing had not succeeded before another kind of proof arrived.
-fn describe_earlier_attempts(facts: &IncidentFacts<'_>) -> Option<String> {
-    if facts.records_of_kind::<Withheld>().any(|withheld| withheld.reason == Some(WithheldReason::ShadowMode))
-    {
-        return Some(wording::shadow_mode());
-    }
-    facts.fence_failures().map(|(count, last)| wording::earlier_fence_failures(count, last))
-}
-
-/// Describes the quarantine of a host that has been fenced too often.
-fn describe_quarantine(facts: &IncidentFacts<'_>, death: &TimedRecord) -> Option<String> {
-    let is_quarantined = facts
-        .records_of_kind::<Withheld>()
-        .any(|withheld| withheld.reason == Some(WithheldReason::Quarantined));
-    if is_quarantined { Some(wording::quarantined(facts.unfence_order(death).as_ref())) } else { None }
-}
-
-/// Describes where the host's workloads went. The downtime is measured from `outage_start_ms`. Workloads are
-/// listed if they moved after the earlier of the two times.
-fn describe_recovery(facts: &IncidentFacts<'_>, outage_start_ms: i64, moves_start_ms: i64) -> Option<String> {
-    let starts_at_last_contact = facts.last_reached_ms() == Some(outage_start_ms);
-    wording::workload_recovery(
-        facts.host,
-        &facts.moved_workloads(moves_start_ms.min(outage_start_ms)),
-        outage_start_ms,
-        starts_at_last_contact,
-    )
+/// Adds where the host's workloads went. Their downtime is measured from `start`. Workloads are listed if
+/// they moved after the earlier of the two times.
+fn with_recovery(
+    summary: IncidentSummary,
+    facts: &IncidentFacts<'_>,
+    start: (OutageStart, i64),
+    moves_start_ms: i64,
+) -> IncidentSummary {
+    let moved = facts.moved_workloads(moves_start_ms.min(start.1));
+    wording::with_moved_workloads(summary, facts.host, &moved, start)
 }

@@ -164,7 +164,7 @@ pub(super) fn clamp_span_ms(ms: u64) -> i64 {
 }
 
 /// Parses a timestamp. An invalid one becomes 0, so that its record sorts first and is not lost.
-fn wall_ms(time: &str) -> i64 {
+pub(super) fn wall_ms(time: &str) -> i64 {
     let since_epoch = humantime::parse_rfc3339(time).ok().and_then(checked_since_epoch);
     since_epoch.and_then(|since_epoch| i64::try_from(since_epoch.as_millis()).ok()).unwrap_or(0)
 }

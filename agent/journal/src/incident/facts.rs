@@ -158,10 +158,9 @@ impl<'a> IncidentFacts<'a> {
         self.records_of_kind().find(TypedRecord::is_by_operator).or(self.records_of_kind().next())
     }
 
-    /// If the deciding host waited for the affected host to return before fencing it, returns the deciding
-    /// host and the wait in milliseconds. Only the time since the deciding host last gained its quorum
-    /// counts.
-    pub(super) fn wait_before_fence(&self) -> Option<(&'a str, i64)> {
+    /// If the deciding host waited for the affected host to return before fencing it, returns the length of
+    /// the wait. Only the time since the deciding host last gained its quorum counts.
+    pub(super) fn wait_before_fence_ms(&self) -> Option<i64> {
         let decision = self
             .fence_decision()
             .filter(|decision| matches!(decision.reason, Some(FenceReason::Unreachable { .. })))?;
@@ -185,7 +184,7 @@ impl<'a> IncidentFacts<'a> {
         if waited_ms < MIN_FENCE_WAIT_MS || self.alarm(AlarmCode::FencingSuspended).is_some() {
             return None;
         }
-        Some((decider, waited_ms))
+        Some(waited_ms)
     }
 
     /// Returns the proof of death, preferring a first-hand record to a peer's report.
@@ -345,15 +344,13 @@ impl<'a> IncidentFacts<'a> {
     }
 
     /// Returns the last answer of a device to a power-off order.
-    pub(super) fn last_off_answer(&self) -> Option<&'a OrderAnswered> {
-        self.records_of_kind::<OrderAnswered>()
-            .rfind(|answer| answer.command == DeviceCommand::Off)
-            .map(|answer| answer.record)
+    pub(super) fn last_off_answer(&self) -> Option<TypedRecord<'a, OrderAnswered>> {
+        self.records_of_kind::<OrderAnswered>().rfind(|answer| answer.command == DeviceCommand::Off)
     }
 
     /// Returns the number of failed fence attempts, and the last of them.
-    pub(super) fn fence_failures(&self) -> Option<(usize, &'a FenceFailed)> {
-        Some((self.records_of_kind::<FenceFailed>().count(), self.records_of_kind().next_back()?.record))
+    pub(super) fn fence_failures(&self) -> Option<(usize, TypedRecord<'a, FenceFailed>)> {
+        Some((self.records_of_kind::<FenceFailed>().count(), self.records_of_kind().next_back()?))
     }
 
     /// Returns the first granted `unfence` order since the record `from`, however long after the incident it

@@ -7,7 +7,7 @@ use palisade_client::health::LOG_ENTRY_ID_PREFIX;
 use palisade_core::record::{Alarm, AlarmCode};
 
 use super::typed_record::TypedRecord;
-use super::{IncidentCause, IncidentReport, TimedRecord, wording};
+use super::{IncidentCause, IncidentReport, SummaryStep, TimedRecord, wording};
 
 /// An event log entry that the host reports more than this long after its boot is unrelated to the crash.
 const EVENT_LOG_WINDOW_MS: i64 = 15 * 60_000;
@@ -35,18 +35,19 @@ impl IncidentReport {
     }
 
     /// If this report is about a crash, and the host's own records in `records` show a hardware fault,
-    /// appends that fault to the headline.
+    /// adds that fault to the summary.
     pub fn name_hardware_fault(&mut self, records: &[TimedRecord]) {
         if self.is_about_crash()
             && let Some(incarnation) = &self.incarnation
             && let Some(fault) = describe_fault(records, &self.host, incarnation)
         {
-            self.headline = format!("{}; {fault}", self.headline);
+            self.summary = self.summary.clone().with_steps([fault]);
+            self.headline = self.summary.to_headline();
         }
     }
 }
 
-fn describe_fault(records: &[TimedRecord], host: &str, incarnation: &str) -> Option<String> {
+fn describe_fault(records: &[TimedRecord], host: &str, incarnation: &str) -> Option<SummaryStep> {
     let own_records: Vec<&TimedRecord> = records.iter().filter(|record| record.writer() == host).collect();
     let last_index = own_records.iter().rposition(|record| record.line.incarnation == incarnation)?;
     let (before_crash, after_boot) = own_records.split_at(last_index + 1);
@@ -74,11 +75,12 @@ fn describe_fault(records: &[TimedRecord], host: &str, incarnation: &str) -> Opt
         .max_by_key(|(alarm, _)| alarm.code == Some(AlarmCode::HostFailing))?;
     // The first sentence of an alarm names the fault, and the rest is advice.
     let fault = alarm.record.message.split(". ").next()?;
-    Some(if is_from_log {
+    let text = if is_from_log {
         wording::fault_found_after_boot(host, fault)
     } else {
         wording::fault_before_crash(host, fault)
-    })
+    };
+    Some(SummaryStep::at(alarm.timed, text))
 }
 
 fn as_host_part_alarm(record: &TimedRecord) -> Option<TypedRecord<'_, Alarm>> {

@@ -97,7 +97,7 @@ pub(super) fn placement<'a>(record: &'a TimedRecord, event: &'a Event) -> Option
         }
         _ => return None,
     };
-    Some(MovedWorkload { workload: &workload.name, host, running_since_ms })
+    Some(MovedWorkload { workload: &workload.name, host, record, running_since_ms })
 }
 
 /// Returns the workload if `event` shows that it ran on the recording host until it failed there, or until an

@@ -6,8 +6,8 @@
 //! 1. [`merge_journals`] puts the records of one or more hosts on a common clock.
 //! 2. `grouping` divides them into incidents.
 //! 3. `facts` extracts the facts of one incident.
-//! 4. `cause` classifies the incident and composes the headline, `timeline` lists its steps, and `not_done`
-//!    lists the actions that were not taken.
+//! 4. `cause` classifies the incident and composes its `summary`, `timeline` describes each record, and
+//!    `not_done` lists the actions that were not taken.
 //!
 //! This module reads no files and no clocks. A report claims nothing that the records do not show. If the
 //! given journals are not enough, it names the host whose journal would explain more.
@@ -26,6 +26,7 @@ pub mod outages;
 mod records;
 pub mod selection;
 mod site;
+mod summary;
 #[cfg(test)]
 pub(crate) mod tests;
 mod timed_record;
@@ -43,7 +44,6 @@ use crate::JournalLine;
 use facts::IncidentFacts;
 use grouping::Incident;
 use typed_record::TypedRecord;
-use wording::headline;
 use workload::{ChangeSearch, workload_of};
 
 pub use cause::IncidentCause;
@@ -51,6 +51,7 @@ pub(crate) use facts::MIN_QUORUM_OUTAGE_MS;
 pub(crate) use grouping::ANY_INCARNATION;
 pub use grouping::mentioned_hosts;
 pub use site::report_for_site;
+pub use summary::{IncidentSummary, SummaryStep};
 pub use timed_record::{TimedRecord, merge_journals, parse_event};
 pub use timeline::TimelineStep;
 pub use workload::mentioned_workloads;
@@ -96,7 +97,9 @@ pub struct IncidentReport {
     pub incarnation: Option<String>,
     /// The kind of incident.
     pub cause: IncidentCause,
-    /// One sentence: what happened, why, by whom, and what followed.
+    /// What happened, why, by whom, and what followed.
+    pub summary: IncidentSummary,
+    /// The whole summary in one line, with semicolons between its parts.
     pub headline: String,
     /// The wall-clock time of the incident's first record, in RFC 3339, or `None` if there is no record.
     #[serde(rename = "since")]
@@ -104,7 +107,7 @@ pub struct IncidentReport {
     /// The hosts whose journals contributed records.
     #[serde(rename = "told_by")]
     pub source_hosts: Vec<String>,
-    /// The steps of the incident, oldest first.
+    /// One step for each record of the incident, oldest first.
     #[serde(rename = "steps")]
     pub timeline: Vec<TimelineStep>,
     /// The actions that were not taken, each with the reason.
@@ -282,12 +285,12 @@ fn build_report(records: &[TimedRecord], incident: &Incident, names: &ClusterNam
     report
 }
 
-/// Builds a report whose cause and headline come from `explain`.
+/// Builds a report whose cause and summary come from `explain`.
 fn build_report_with(
     records: &[TimedRecord],
     incident: &Incident,
     names: &ClusterNames,
-    explain: impl FnOnce(&IncidentFacts<'_>) -> (IncidentCause, String),
+    explain: impl FnOnce(&IncidentFacts<'_>) -> (IncidentCause, IncidentSummary),
 ) -> IncidentReport {
     let facts = IncidentFacts::new(records, incident, names);
     report_from_facts(&facts, incident, explain(&facts))
@@ -296,7 +299,7 @@ fn build_report_with(
 fn report_from_facts(
     facts: &IncidentFacts<'_>,
     incident: &Incident,
-    (cause, headline): (IncidentCause, String),
+    (cause, summary): (IncidentCause, IncidentSummary),
 ) -> IncidentReport {
     let first = facts.records.first();
     let mut source_hosts: Vec<String> = facts.records.iter().map(|record| record.line.host.clone()).collect();
@@ -308,7 +311,8 @@ fn report_from_facts(
         workload: incident.workload.clone(),
         incarnation: incident.incarnation.clone(),
         cause,
-        headline,
+        headline: summary.to_headline(),
+        summary,
         started_at: first.map(|record| record.line.time.clone()),
         source_hosts,
         timeline: timeline::build_timeline(facts),
@@ -320,14 +324,15 @@ fn report_from_facts(
 }
 
 fn single_record_report(record: &TimedRecord, index: usize) -> IncidentReport {
-    let text = record.line.describe();
+    let summary = wording::host::unrelated_record(record);
     IncidentReport {
         host: record.line.host.clone(),
         site: None,
         workload: None,
         incarnation: Some(record.line.incarnation.clone()),
         cause: IncidentCause::Nothing,
-        headline: headline::unrelated_record(record, &text),
+        headline: summary.to_headline(),
+        summary,
         started_at: Some(record.line.time.clone()),
         source_hosts: vec![record.line.host.clone()],
         timeline: Vec::new(),
@@ -354,14 +359,20 @@ fn unmentioned_workload_report(
         .map(|incident| build_report(records, &incident, names));
     let started_at = lost.as_ref().and_then(|lost| lost.started_at.clone());
     let host = lost.as_ref().map_or_else(String::new, |lost| lost.host.clone());
-    let headline = headline::workload_not_mentioned(
+    let summary = wording::host::workload_not_mentioned(
         name,
         &source_hosts,
         &needs.hosts,
-        lost.map(|lost| lost.headline).as_deref(),
+        lost.as_ref().map(|lost| &lost.summary),
     );
     let workload = Some(name.to_owned());
-    IncidentReport { workload, headline, started_at, ..empty_report(records, &host) }
+    IncidentReport {
+        workload,
+        headline: summary.to_headline(),
+        summary,
+        started_at,
+        ..empty_report(records, &host)
+    }
 }
 
 /// The hosts that wrote the records.
@@ -373,9 +384,9 @@ fn writer_names(records: &[TimedRecord]) -> Vec<String> {
 fn empty_report(records: &[TimedRecord], host: &str) -> IncidentReport {
     let source_hosts = writer_names(records);
     let since = records.first().map(|record| record.line.time.clone());
-    let headline = match &since {
-        Some(since) => headline::nothing_happened_since(host, since, &source_hosts),
-        None => headline::no_records(host),
+    let summary = match &since {
+        Some(since) => wording::host::nothing_happened_since(host, since, &source_hosts),
+        None => wording::host::no_records(host),
     };
     IncidentReport {
         host: host.to_owned(),
@@ -383,7 +394,8 @@ fn empty_report(records: &[TimedRecord], host: &str) -> IncidentReport {
         workload: None,
         incarnation: None,
         cause: IncidentCause::Nothing,
-        headline,
+        headline: summary.to_headline(),
+        summary,
         started_at: since,
         source_hosts,
         timeline: Vec::new(),

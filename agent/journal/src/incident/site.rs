@@ -2,7 +2,7 @@
 
 use super::facts::IncidentFacts;
 use super::grouping::{self, AFTERMATH_MS, Incident};
-use super::wording::headline;
+use super::wording::host::site_summary;
 use super::{
     ClusterNames, IncidentReport, TimedRecord, build_report, build_report_with, cause, empty_report,
 };
@@ -27,14 +27,13 @@ pub fn report_for_site(records: &[TimedRecord], site: &str, names: &ClusterNames
     combined.record_indices.sort_unstable();
     combined.record_indices.dedup();
 
-    let (causes, headlines): (Vec<_>, Vec<_>) = incidents
+    let (causes, summaries): (Vec<_>, Vec<_>) = incidents
         .iter()
         .map(|incident| cause::explain_without_site(&IncidentFacts::new(records, incident, names)))
         .unzip();
     let cause = *causes.first()?;
-    let explain = |facts: &IncidentFacts<'_>| {
-        (cause, headline::site_summary(site, facts.lost_site_alarm().as_ref(), &headlines))
-    };
+    let explain =
+        |facts: &IncidentFacts<'_>| (cause, site_summary(site, facts.lost_site_alarm().as_ref(), &summaries));
 
     let mut actions_not_taken = Vec::new();
     let mut needs_other_journal = false;

@@ -134,7 +134,7 @@ pub(super) struct ImportanceContext<'a> {
     pub(super) facts: &'a IncidentFacts<'a>,
     /// The host that decided on the fence.
     decider: Option<&'a str>,
-    /// The records on which the headline is based.
+    /// The records on which the summary is based.
     key_records: Vec<&'a TimedRecord>,
     /// The workloads that even a small screen shows.
     highlighted_workloads: BTreeSet<&'a str>,

@@ -194,6 +194,8 @@ pub(super) struct FailedProbe<'a> {
 pub(super) struct MovedWorkload<'a> {
     pub(super) workload: &'a str,
     pub(super) host: &'a str,
+    /// The record of the start, or else of the assignment.
+    pub(super) record: &'a TimedRecord,
     /// When the workload began to run on that host, or `None` if the records show only the assignment.
     pub(super) running_since_ms: Option<i64>,
 }

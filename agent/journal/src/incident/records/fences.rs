@@ -193,7 +193,7 @@ impl IncidentRecord for FenceFailed {
 
     fn describe_step(&self, _: &str, host: &str) -> String {
         let next = match self.retry_in_ms {
-            0 => "no further attempt follows".to_owned(),
+            0 => "no more attempts will be made".to_owned(),
             ms => format!("next attempt in {}", format_precise_duration(clamp_span_ms(ms))),
         };
         format!("NO proof that {host} is fenced: {}; {next}", fence_failure(self))

@@ -85,7 +85,7 @@ impl IncidentRecord for Electorate {
                 changes.push(format!("{title}: {names}"));
             }
         }
-        format!("{}; members in all: {}", changes.join("; "), self.member_count)
+        format!("{}; total members: {}", changes.join("; "), self.member_count)
     }
 }
 

@@ -64,7 +64,7 @@ impl IncidentRecord for View {
         if lost.is_empty() {
             format!("{writer} can now reach {others}")
         } else {
-            format!("{writer} loses {}, and now reaches {others}", lost.join(", "))
+            format!("{writer} loses contact with {}, and can reach {others}", lost.join(", "))
         }
     }
 }
@@ -92,9 +92,9 @@ impl IncidentRecord for Quorum {
     }
 
     fn describe_step(&self, writer: &str, _: &str) -> String {
-        let state = if self.quorate { "has a quorum" } else { "has NO quorum" };
+        let state = if self.quorate { "has quorum" } else { "has NO quorum" };
         let voters = format_list(self.votes.iter().map(|member| member.host.as_str()), "none");
-        format!("{writer} {state}, votes: {} ({voters})", format_votes(&VoteState::Counted(self)))
+        format!("{writer} {state} with {} ({voters})", format_votes(&VoteState::Counted(self)))
     }
 }
 

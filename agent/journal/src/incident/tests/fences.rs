@@ -11,12 +11,16 @@ fn a_fence_report_names_the_reason_the_proof_and_the_recovered_workloads() {
         .with_device_answer(35, "b", "bmc-b", DeviceCommand::Read, "reads off")
         .with_proof(0, "b", "power_off", OFF_EVIDENCE)
         .with_running(30, "db");
-    let report = assert_headline(
+    let report = assert_summary(
         journal,
         "b",
         IncidentCause::Fenced,
-        "b was fenced at 14:04:10: unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3); confirmed off by bmc-b 240 ms \
-         later; db runs on a, 1.30 s after b was last reachable",
+        "\
+b was fenced, and db moved to a
+  14:04:08  b became unreachable from a
+  14:04:10  a (coordinator, quorate with 2 of 3 votes) decided to fence b: unreachable for 1.03 s
+  14:04:10  b was confirmed off by bmc-b, 240 ms after the decision
+  14:04:10  db was running on a, 1.30 s after b was last reachable",
     );
     assert!(report.actions_not_taken.is_empty(), "{:?}", report.actions_not_taken);
     let texts: Vec<(i64, &str)> =
@@ -38,7 +42,8 @@ fn the_wait_for_a_lost_host_is_reported_whether_it_returns_or_not() {
     };
     let back = lost().with_view(3_990, &["a", "b", "c"]);
     let report =
-        assert_headline_starts_with(vec![back], "b", "b was NOT fenced: the host was back 4.00 s later; ");
+        assert_headline_starts_with(vec![back], "b", "b was NOT fenced: the host is reachable again; ");
+    assert_step(&report, "b was back, 4.00 s later");
     assert!(report.actions_not_taken.is_empty(), "{:?}", report.actions_not_taken);
     let fenced = lost().with_fence_decision(10_000, "b", "not heard for 11030 ms").with_proof(
         200,
@@ -46,8 +51,7 @@ fn the_wait_for_a_lost_host_is_reported_whether_it_returns_or_not() {
         "power_off",
         OFF_EVIDENCE,
     );
-    let headline = merged_report(vec![fenced], "b").headline;
-    assert!(headline.contains("; a had first waited 10.00 s for the host to return; "), "{headline}");
+    assert_step(&merged_report(vec![fenced], "b"), "a waited 10.00 s for b to return");
 }
 
 #[test]
@@ -72,20 +76,28 @@ fn a_power_off_that_completes_after_the_host_returned_counts_as_a_fence() {
             },
         )
     };
-    let headline_end = "at 14:04:10: unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3); b was back 2.00 s later and left the cluster, because the command could not be recalled";
-    assert_headline(
+    assert_summary(
         departed_journal(),
         "b",
         IncidentCause::Left,
-        &format!("b was ordered off {headline_end}"),
+        "\
+b left the cluster while it was being fenced
+  14:04:08  b became unreachable from a
+  14:04:10  a (coordinator, quorate with 2 of 3 votes) decided to fence b: unreachable for 1.03 s
+  14:04:12  b came back, 2.00 s after the decision, but left because the power-off could not be cancelled",
     );
     let powered_off_journal =
         departed_journal().with_device_answer(5_000, "b", "bmc-b", DeviceCommand::Read, "reads off");
-    assert_headline(
+    assert_summary(
         powered_off_journal,
         "b",
         IncidentCause::Fenced,
-        &format!("b was fenced {headline_end}; confirmed off by bmc-b 7.00 s later"),
+        "\
+b was fenced
+  14:04:08  b became unreachable from a
+  14:04:10  a (coordinator, quorate with 2 of 3 votes) decided to fence b: unreachable for 1.03 s
+  14:04:12  b came back, 2.00 s after the decision, but left because the power-off could not be cancelled
+  14:04:17  b was confirmed off by bmc-b, 7.00 s after the decision",
     );
 }
 
@@ -93,12 +105,15 @@ fn a_power_off_that_completes_after_the_host_returned_counts_as_a_fence() {
 fn a_host_that_was_already_off_is_not_reported_as_fenced() {
     let was_off = format!("{OFF_EVIDENCE} (it was off before)");
     // The quorum is lost in the same millisecond as the decision, but after it.
-    let report = assert_headline(
+    let report = assert_summary(
         with_b_silent().with_quorum(0, false, &["a"], "1 of 3").with_proof(9, "b", "power_off", &was_off),
         "b",
         IncidentCause::FoundOff,
-        "b was already powered off at 14:04:10: unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3); confirmed off by bmc-b \
-         9 ms later",
+        "\
+b was already powered off
+  14:04:08  b became unreachable from a
+  14:04:10  a (coordinator, quorate with 2 of 3 votes) decided to fence b: unreachable for 1.03 s
+  14:04:10  b was confirmed off by bmc-b, 9 ms after the decision",
     );
     assert!(
         report.actions_not_taken.iter().any(|text| text.starts_with("powering the host off")),
@@ -117,12 +132,15 @@ fn a_failed_fence_is_reported_with_its_eventual_outcome() {
             .with_withheld(0, "taking b for dead by fence level 1", "bmc-b: no answer within 4000 ms")
             .with_fence_failure(0, "b", reason)
     };
-    let report = assert_headline(
+    let report = assert_summary(
         failed(),
         "b",
         IncidentCause::NotFenced,
-        "b was NOT fenced: no fence device confirmed the fence (bmc-b: no answer within 4000 ms); unreachable for 1.03 s, decided by a (coordinator, \
-         quorate 2 of 3) at 14:04:10",
+        "\
+b was NOT fenced: no fence device confirmed the fence
+  14:04:08  b became unreachable from a
+  14:04:10  a (coordinator, quorate with 2 of 3 votes) decided to fence b: unreachable for 1.03 s
+  14:04:14  an attempt to fence b failed: bmc-b: no answer within 4000 ms",
     );
     assert!(
         report
@@ -130,27 +148,34 @@ fn a_failed_fence_is_reported_with_its_eventual_outcome() {
             .iter()
             .any(|text| text.starts_with("starting the workloads of b elsewhere before b was confirmed off"))
     );
-    let headline =
-        merged_report(vec![failed().with_proof(9_000, "b", "power_off", OFF_EVIDENCE)], "b").headline;
-    assert!(
-        headline.contains(
-            "confirmed off by bmc-b 13.50 s later (after 1 failed attempt: bmc-b: no answer within"
-        ),
-        "{headline}"
-    );
+    let report = merged_report(vec![failed().with_proof(9_000, "b", "power_off", OFF_EVIDENCE)], "b");
+    assert_step(&report, "an attempt to fence b failed: bmc-b: no answer within 4000 ms");
+    assert_step(&report, "b was confirmed off by bmc-b, 13.50 s after the decision");
     let operator_evidence = "operator root (process 12) states: burnt; checked: cords";
-    assert_headline_starts_with(
-        vec![failed().with_proof(9_000, "b", "operator", operator_evidence)],
+    assert_summary(
+        failed().with_proof(9_000, "b", "operator", operator_evidence),
         "b",
-        "operator root confirmed at 14:04:23 that b is off: burnt; checked: cords. No device confirmed it",
+        IncidentCause::ConfirmedByOperator,
+        "\
+b was confirmed off by an operator
+  14:04:08  b became unreachable from a
+  14:04:14  an attempt to fence b failed: bmc-b: no answer within 4000 ms
+  14:04:23  operator root confirmed that b is off: burnt; checked: cords
+  no fence device confirmed that b is off",
     );
     let abandoned_fence = ("the fence of b goes no further", "it is back in the view");
     let back =
         failed().with_view(1_000, &["a", "b", "c"]).with_withheld(0, abandoned_fence.0, abandoned_fence.1);
-    assert_headline_starts_with(
-        vec![back],
+    assert_summary(
+        back,
         "b",
-        "b was NOT fenced: the host is reachable again (bmc-b: no answer within 4000 ms); ",
+        IncidentCause::NotFenced,
+        "\
+b was NOT fenced: the host is reachable again
+  14:04:08  b became unreachable from a
+  14:04:10  a (coordinator, quorate with 2 of 3 votes) decided to fence b: unreachable for 1.03 s
+  14:04:14  an attempt to fence b failed: bmc-b: no answer within 4000 ms
+  14:04:15  a stopped trying to fence b",
     );
 }
 
@@ -159,10 +184,14 @@ fn a_withheld_fence_is_reported_with_the_reason() {
     let order = "sending off to bmc-b (level 1)";
     let shadow =
         with_b_silent().with_withheld(0, order, "fencing is in shadow mode: it would have been sent");
-    assert_headline_starts_with(
-        vec![shadow],
+    assert_summary(
+        shadow,
         "b",
-        "b was NOT fenced: fencing is in shadow mode, so lost hosts are not fenced; unreachable for 1.03 s, decided by a",
+        IncidentCause::NotFenced,
+        "\
+b was NOT fenced: fencing is in shadow mode
+  14:04:08  b became unreachable from a
+  14:04:10  a (coordinator, quorate with 2 of 3 votes) decided to fence b: unreachable for 1.03 s",
     );
     let budget_spent = with_b_silent()
         .with_alarm(
@@ -185,10 +214,15 @@ fn a_withheld_fence_is_reported_with_the_reason() {
     let journal_full = three_host_journal()
         .with_lost_host(60_000, "b", 1_020, &["a", "c"])
         .with_alarm(10, "automatic fencing stands still: the journal cannot be written (no space)");
-    assert_headline_starts_with(
-        vec![journal_full],
+    assert_summary(
+        journal_full,
         "b",
-        "b was NOT fenced: automatic fencing stands still: the journal cannot be written",
+        IncidentCause::NotFenced,
+        "\
+b was NOT fenced: automatic fencing was suspended
+  14:04:08  b became unreachable from a
+  14:04:10  a noticed that b had been unreachable for 1.02 s
+  14:04:10  alarm: automatic fencing stands still: the journal cannot be written (no space)",
     );
 }
 
@@ -202,31 +236,41 @@ fn a_host_without_a_quorum_fences_nobody_and_kills_its_workloads() {
             .with_quorum(0, false, &["a"], "1 of 2")
             .with_event(3_000, record::SelfFenced { reason: "no quorum for 3 s".to_owned() })
     };
-    assert_headline(
+    assert_summary(
         split(),
         "a",
         IncidentCause::SelfFenced,
-        "a killed its workloads at 14:04:13: no quorum for 3 s (it had 1 of 2 votes and had lost b)",
+        "\
+a killed its workloads: no quorum for 3 s
+  14:04:13  a had 1 of 2 votes and had lost contact with b
+  14:04:13  a killed its workloads",
     );
-    let report = assert_headline(
+    let report = assert_summary(
         split(),
         "b",
         IncidentCause::NotFenced,
-        "b was NOT fenced by a, which had no quorum (1 of 2 votes), and killed its own workloads at 14:04:13; at 14:04:10, a had been unable \
-         to reach the host for 1.02 s",
+        "\
+b was NOT fenced by a, which had no quorum (1 of 2 votes)
+  14:04:08  b became unreachable from a
+  14:04:10  a noticed that b had been unreachable for 1.02 s
+  14:04:13  a killed its own workloads",
     );
     assert_eq!(
         report.actions_not_taken,
-        ["fencing b: a had no quorum (1 of 2 votes), and only hosts with a quorum fence other hosts"]
+        ["fencing b: a had no quorum (1 of 2 votes), and a host without quorum never fences another"]
     );
     let still_without_quorum = JournalBuilder::for_host("a")
         .with_quorum(0, true, &["a"], "2 of 2")
         .with_quorum(10, false, &["a"], "1 of 2")
         .with_view(9_000, &["a"]);
-    assert_headline_starts_with(
-        vec![still_without_quorum],
+    assert_summary(
+        still_without_quorum,
         "a",
-        "a has had no quorum since 14:03:10 (it had 1 of 2 votes)",
+        IncidentCause::NoQuorum,
+        "\
+a has no quorum
+  14:03:10  a had 1 of 2 votes
+  14:03:10  a lost quorum",
     );
 }
 
@@ -242,29 +286,27 @@ fn isolation_is_reported_separately_from_a_later_power_off() {
         });
         with_b_silent().with_event(3_000, isolated)
     };
-    let report = merged_report(vec![isolated_journal().with_running(20, "db")], "b");
-    assert_eq!(report.cause, IncidentCause::Isolated);
-    assert!(
-        report.headline.contains(
-            "; isolated from the network by port-b; the host is not confirmed off, and may still be running; db runs on a"
-        ),
-        "{}",
-        report.headline
+    let report = assert_summary(
+        isolated_journal().with_running(20, "db"),
+        "b",
+        IncidentCause::Isolated,
+        "\
+b was isolated, and db moved to a
+  14:04:08  b became unreachable from a
+  14:04:10  a (coordinator, quorate with 2 of 3 votes) decided to fence b: unreachable for 1.03 s
+  14:04:13  b was isolated from the network by port-b, 3.00 s after the decision
+  14:04:13  db was running on a, 4.05 s after b was last reachable
+  b is not confirmed off, and may still be running",
     );
     assert!(
         report.actions_not_taken.iter().any(|text| text.contains("is isolated")),
         "{:?}",
         report.actions_not_taken
     );
-    let headline =
-        merged_report(vec![isolated_journal().with_proof(1_000, "b", "power_off", OFF_EVIDENCE)], "b")
-            .headline;
-    assert!(
-        headline.contains(
-            "; isolated from the network by port-b 3.00 s later; confirmed off by bmc-b 4.00 s later"
-        ),
-        "{headline}"
-    );
+    let report =
+        merged_report(vec![isolated_journal().with_proof(1_000, "b", "power_off", OFF_EVIDENCE)], "b");
+    assert_step(&report, "b was isolated from the network by port-b, 3.00 s after the decision");
+    assert_step(&report, "b was confirmed off by bmc-b, 4.00 s after the decision");
 }
 
 #[test]
@@ -275,12 +317,11 @@ fn journals_of_several_hosts_are_combined_into_one_report() {
         .with_proof(300, "b", "gossiped", "a holds the proof")
         .with_running(20, "db");
     let report = merged_report(vec![c, with_b_silent().with_proof(240, "b", "power_off", OFF_EVIDENCE)], "b");
-    assert!(report.headline.contains("by a (coordinator, quorate 2 of 3)"), "{}", report.headline);
-    assert!(
-        report.headline.ends_with("db runs on c, 1.34 s after b was last reachable"),
-        "{}",
-        report.headline
+    assert_step(
+        &report,
+        "a (coordinator, quorate with 2 of 3 votes) decided to fence b: unreachable for 1.03 s",
     );
+    assert_step(&report, "db was running on c, 1.34 s after b was last reachable");
     assert_eq!(report.source_hosts, ["a", "c"]);
 }
 
@@ -291,12 +332,15 @@ fn intervals_are_measured_with_the_boot_clock() {
     for entry in journal.entries.iter_mut().rev().take(1) {
         entry.time = "2027-01-01T00:00:00.000Z".to_owned();
     }
-    assert!(merged_report(vec![journal], "b").headline.contains("confirmed off by bmc-b 240 ms later"));
+    assert_step(
+        &merged_report(vec![journal], "b"),
+        "b was confirmed off by bmc-b, 240 ms after the decision",
+    );
 }
 
 #[test]
 fn a_journal_without_a_fence_decision_reports_the_host_as_lost() {
-    assert_headline(
+    assert_summary(
         three_host_journal().with_lost_host(60_000, "b", 1_020, &["a", "c"]).with_quorum(
             10,
             true,
@@ -305,8 +349,12 @@ fn a_journal_without_a_fence_decision_reports_the_host_as_lost() {
         ),
         "b",
         IncidentCause::Lost,
-        "b was lost: at 14:04:10, a had been unable to reach the host for 1.02 s. The audit log of a has no decision to fence it. If another \
-         host is the coordinator, its audit log shows the decision. A host that is not off is fenced only after `fence_delay`",
+        "\
+b became unreachable
+  14:04:08  b became unreachable from a
+  14:04:10  a noticed that b had been unreachable for 1.02 s
+  the audit log of a has no decision to fence b. If another host is the coordinator, check its audit log
+  a host that is still powered on is fenced only after the fence delay",
     );
 }
 

@@ -1,4 +1,4 @@
-//! Tests that the headline of a crash names the hardware fault that preceded it.
+//! Tests that the summary of a crash names the hardware fault that preceded it.
 
 use palisade_core::record::AlarmCode::{self, HostFailing, HostPartFaulty};
 
@@ -17,9 +17,9 @@ fn alarm_cleared(code: AlarmCode, part: &str) -> Event {
     record::AlarmCleared { message: String::new(), code: Some(code), subject: subject(part) }.into()
 }
 
-/// Returns the headline's clause about the hardware of `b`. Host `b` records the events `before`, crashes,
+/// Returns the summary's step about the hardware of `b`. Host `b` records the events `before`, crashes,
 /// boots, and then records the events `after` at intervals of `delay_ms`.
-fn hardware_clause(before: Vec<Event>, delay_ms: u64, after: Vec<Event>) -> String {
+fn hardware_step(before: Vec<Event>, delay_ms: u64, after: Vec<Event>) -> String {
     let mut journal_of_b = JournalBuilder::for_host("b").with_view(0, &["a", "b", "c"]);
     for event in before {
         journal_of_b = journal_of_b.with_event(1_000, event);
@@ -33,35 +33,38 @@ fn hardware_clause(before: Vec<Event>, delay_ms: u64, after: Vec<Event>) -> Stri
     }
     let journal_of_a = with_b_silent().with_proof(11, "b", "power_off", OFF_EVIDENCE);
     let mut report = merged_report(vec![journal_of_a], "b");
-    let length = report.headline.len();
+    let steps_before = report.summary.steps.clone();
     report.name_hardware_fault(&merge_journals(vec![journal_of_b.entries]));
-    report.headline.split_off(length)
+    let new_steps = report.summary.steps.iter().filter(|step| !steps_before.contains(step));
+    let text: String = new_steps.map(|step| step.text.as_str()).collect();
+    assert!(report.headline.contains(&text), "{}", report.headline);
+    text
 }
 
 #[test]
-fn the_headline_of_a_crash_names_the_most_serious_fault() {
+fn the_summary_of_a_crash_names_the_most_serious_fault() {
     let power_supply_fault = || alarm_raised(HostPartFaulty, "PS2");
     let logged_failure = || alarm_raised(HostFailing, "event-12.1");
     let logged_warning = || alarm_raised(HostPartFaulty, "event-12.0");
     for (before, delay_ms, after, expected) in [
-        (vec![power_supply_fault()], 0, vec![], "; before that, b had reported: PS2 is bad"),
+        (vec![power_supply_fault()], 0, vec![], "before it went down, b reported: PS2 is bad"),
         (
             vec![power_supply_fault()],
             5_000,
             vec![logged_failure()],
-            "; after its boot, b reported: event-12.1 is bad",
+            "after its boot, b reported: event-12.1 is bad",
         ),
         (
             vec![logged_failure()],
             5_000,
             vec![logged_failure(), logged_warning()],
-            "; before that, b had reported: event-12.1 is bad",
+            "before it went down, b reported: event-12.1 is bad",
         ),
         (vec![power_supply_fault(), alarm_cleared(HostPartFaulty, "PS2")], 0, vec![], ""),
         (vec![alarm_raised(HostPartFaulty, "/srv")], 0, vec![], ""),
         (vec![], 5_000, vec![power_supply_fault()], ""),
         (vec![], 3_600_000, vec![logged_failure()], ""),
     ] {
-        assert_eq!(hardware_clause(before, delay_ms, after), expected);
+        assert_eq!(hardware_step(before, delay_ms, after), expected);
     }
 }

@@ -49,13 +49,8 @@ fn an_abandoned_fence_and_a_later_one_are_two_incidents() {
                 "{}",
                 all[0].headline
             );
-            assert!(
-                last.headline.ends_with(
-                    "confirmed off by bmc-b 630 ms later; db runs on a, 1.70 s after b was last reachable"
-                ),
-                "{}",
-                last.headline
-            );
+            assert_step(&last, "b was confirmed off by bmc-b, 630 ms after the decision");
+            assert_step(&last, "db was running on a, 1.70 s after b was last reachable");
             assert!(last.actions_not_taken.is_empty(), "{:?}", last.actions_not_taken);
         }
     }
@@ -162,11 +157,14 @@ fn times_are_measured_from_the_loss_and_not_from_an_earlier_alarm() {
         .with_proof(31_000, "b", "left", "its own word")
         .with_lost_host(0, "b", 0, &["a", "c"])
         .with_running(90, "db");
-    let report = assert_headline(
+    let report = assert_summary(
         journal,
         "b",
         IncidentCause::Left,
-        "b left the cluster at 14:03:50; b was not fenced; db runs on a, 90 ms later",
+        "\
+b left the cluster without being fenced, and db moved to a
+  14:03:50  b left the cluster
+  14:03:50  db was running on a, 90 ms after b left",
     );
     let last = report.timeline.last().unwrap();
     assert_eq!((last.since_start_ms, last.text.as_str()), (90, "db is running"));
@@ -177,7 +175,7 @@ fn times_are_measured_from_the_loss_and_not_from_an_earlier_alarm() {
 fn an_alarm_from_before_the_incident_can_explain_it() {
     let clone = "another machine speaks under the name of b: check for a cloned host";
     let report = merged_report(vec![lose_b(three_host_journal().with_alarm(100, clone))], "b");
-    assert!(report.headline.contains("; another machine speaks under the name of b"), "{}", report.headline);
+    assert_step(&report, &format!("alarm: {clone}"));
 }
 
 #[test]
@@ -203,8 +201,9 @@ fn only_workloads_of_the_lost_host_are_reported_as_moved() {
         .with_running(10, "idle")
         .with_event(10, record::Configuration { outcome: String::new() })
         .with_running(10, "added");
-    let headline = merged_report(vec![journal], "b").headline;
-    assert!(headline.ends_with("later; db runs on a, 1.31 s after b was last reachable"), "{headline}");
+    let report = merged_report(vec![journal], "b");
+    assert_eq!(report.summary.result, "b was fenced, and db moved to a");
+    assert_step(&report, "db was running on a, 1.31 s after b was last reachable");
 }
 
 #[test]
@@ -217,10 +216,12 @@ fn the_end_of_a_quarantine_is_reported_even_long_after_the_incident() {
             reason,
         )
     };
-    assert!(merged_report(vec![quarantined()], "b").headline.ends_with("so it stays powered off"));
+    let report = merged_report(vec![quarantined()], "b");
+    assert_step(&report, "b was quarantined after too many fences");
+    assert_eq!(report.summary.notes, ["b stays powered off until you run `palisade unfence b`"]);
     let ended = quarantined().with_operator_order(900_000, "unfence b (new memory)", "b may return");
     let headline = merged_report(vec![ended], "b").headline;
-    assert!(headline.ends_with("until operator root let it return at 14:19:10"), "{headline}");
+    assert!(headline.ends_with("; at 14:19:10, operator root let b return"), "{headline}");
 }
 
 #[test]
@@ -328,10 +329,13 @@ fn an_alarm_is_recognised_by_its_code() {
         "left",
         "its own word",
     );
-    assert_headline_starts_with(
-        vec![journal],
+    assert_summary(
+        journal,
         "b",
-        "b left the cluster at 14:08:10 (an operator has put this host into maintenance)",
+        IncidentCause::Left,
+        "\
+b left the cluster without being fenced
+  14:08:10  b left the cluster (an operator has put this host into maintenance)",
     );
 }
 
@@ -351,9 +355,9 @@ fn a_workload_evacuated_before_its_host_left_counts_as_moved() {
         .with_proof(9_000, "b", "left", "its own word")
         .with_lost_host(0, "b", 0, &["a", "c"])
         .with_running(50, "db");
-    assert!(
-        merged_report(vec![journal], "b").headline.ends_with("b was not fenced; db runs on a, 50 ms later")
-    );
+    let report = merged_report(vec![journal], "b");
+    assert_eq!(report.summary.result, "b left the cluster without being fenced, and db moved to a");
+    assert_step(&report, "db was running on a, 50 ms after b left");
 }
 
 #[test]

@@ -6,6 +6,7 @@ mod hardware;
 mod incidents;
 mod legacy_records;
 mod other_causes;
+mod summary;
 mod workloads;
 
 use palisade_core::record::{
@@ -25,14 +26,14 @@ fn merged_report(journals: Vec<JournalBuilder>, host: &str) -> IncidentReport {
 }
 
 #[track_caller]
-fn assert_headline(
+fn assert_summary(
     journal: JournalBuilder,
     host: &str,
     cause: IncidentCause,
-    headline: &str,
+    summary: &str,
 ) -> IncidentReport {
     let report = merged_report(vec![journal], host);
-    assert_eq!((report.cause, report.headline.as_str()), (cause, headline));
+    assert_eq!((report.cause, report.summary.to_string().as_str()), (cause, summary));
     report
 }
 
@@ -41,4 +42,10 @@ fn assert_headline_starts_with(journals: Vec<JournalBuilder>, host: &str, prefix
     let report = merged_report(journals, host);
     assert!(report.headline.starts_with(prefix), "{}", report.headline);
     report
+}
+
+/// Checks that the summary has a step that says exactly `text`.
+#[track_caller]
+fn assert_step(report: &IncidentReport, text: &str) {
+    assert!(report.summary.steps.iter().any(|step| step.text == text), "{}", report.summary);
 }

@@ -123,17 +123,17 @@ fn journal_of_b() -> JournalBuilder {
     JournalBuilder::for_host("b").at(100_060).with_db_running()
 }
 
-fn db_headline(journals: Vec<JournalBuilder>, names: &ClusterNames) -> String {
+fn db_summary(journals: Vec<JournalBuilder>, names: &ClusterNames) -> String {
     let records = merge_journals(journals.into_iter().map(|journal| journal.entries).collect());
-    report_for_workload(&records, "db", names).unwrap().headline
+    report_for_workload(&records, "db", names).unwrap().summary.to_string()
 }
 
 #[track_caller]
-fn assert_db_headlines(cases: Vec<(Vec<JournalBuilder>, &str)>) {
-    let (journals, headlines): (Vec<_>, Vec<&str>) = cases.into_iter().unzip();
+fn assert_db_summaries(cases: Vec<(Vec<JournalBuilder>, &str)>) {
+    let (journals, expected): (Vec<_>, Vec<&str>) = cases.into_iter().unzip();
     let actual: Vec<String> =
-        journals.into_iter().map(|journals| db_headline(journals, &ClusterNames::default())).collect();
-    assert_eq!(actual, headlines);
+        journals.into_iter().map(|journals| db_summary(journals, &ClusterNames::default())).collect();
+    assert_eq!(actual, expected);
 }
 
 #[test]
@@ -169,37 +169,62 @@ fn an_operators_order_is_reported_with_its_reason() {
             db_subject(None),
         )
     };
-    assert_db_headlines(vec![
+    assert_db_summaries(vec![
         (
             vec![moved_journal(), journal_of_b()],
-            "db moved from a to b at 14:04:40, because operator root asked: move db to b (patches); db runs on b, 160 ms later",
+            "\
+db moved from a to b at an operator's request
+  14:04:40  operator root asked: move db to b (patches)
+  14:04:40  db stopped on a
+  14:04:40  db was running on b after 160 ms",
         ),
         (
             vec![moved_journal()],
-            "db moved from a to b at 14:04:40, because operator root asked: move db to b (patches); b was chosen to run db, and the audit log of b shows whether it does",
+            "\
+db moved from a to b at an operator's request
+  14:04:40  operator root asked: move db to b (patches)
+  14:04:40  db stopped on a
+  db was assigned to b. The audit log of b shows whether it started",
         ),
         (
             vec![journal_of_b()],
-            "db was started on b at 14:04:40. The audit log of the host where it ran before shows why; db runs on b, 99 ms later",
+            "\
+db was started on b
+  14:04:40  db was running on b after 99 ms
+  the audit log of the host where it ran before shows why",
         ),
         (
             vec![stopped(), c()],
-            "db was stopped on a at 14:04:40, because operator root asked: stop db (upgrade); db stays stopped until you run `palisade workload start db`",
+            "\
+db was stopped on a at an operator's request
+  14:04:40  operator root asked: stop db (upgrade)
+  14:04:40  db stopped on a
+  db stays stopped until you run `palisade workload start db`",
         ),
         (
             vec![stopped()],
-            "db was stopped on a at 14:04:40, because an operator stopped it, as host c reports; db stays stopped until you run `palisade workload start db`",
+            "\
+db was stopped on a at an operator's request
+  14:04:40  host c reported that an operator stopped db
+  14:04:40  db stopped on a
+  db stays stopped until you run `palisade workload start db`",
         ),
         (
             vec![
                 with_stop_lifted(stopped(), "host c").with_db_placed_on("a").with_db_running(),
                 c_after_restart(),
             ],
-            "db was started on a at 14:06:20, because operator root asked: start db (upgraded); db runs on a, 101 ms later",
+            "\
+db was started on a at an operator's request
+  14:06:20  operator root asked: start db (upgraded)
+  14:06:20  db was running on a after 101 ms",
         ),
         (
             vec![c_after_restart()],
-            "db was to start at 14:06:20, because operator root asked: start db (upgraded); the audit logs of the other hosts show where db runs now",
+            "\
+db was due to start at an operator's request
+  14:06:20  operator root asked: start db (upgraded)
+  the audit logs of the other hosts show where db runs now",
         ),
     ]);
 }
@@ -226,14 +251,23 @@ fn an_evacuation_is_reported_with_its_reason() {
             .with_event(0, record::Left { reason: "maintenance".to_owned() })
     };
     let left = || left().with_db_stopped_for(WorkloadChangeReason::HostLeaves);
-    assert_db_headlines(vec![
+    assert_db_summaries(vec![
         (
             vec![drained(), journal_of_b(), c(OrderKind::Drain, "drain a (a new disk)")],
-            "db moved from a to b at 14:04:40, because operator root asked: drain a (a new disk); db runs on b, 160 ms later",
+            "\
+db moved from a to b at an operator's request
+  14:04:40  operator root asked: drain a (a new disk)
+  14:04:40  db stopped on a
+  14:04:40  db was running on b after 160 ms",
         ),
         (
             vec![drained(), journal_of_b()],
-            "db moved from a to b at 14:04:40, because an operator drains a; host c reports the operator's command; db runs on b, 160 ms later",
+            "\
+db moved from a to b, because its host gave it up
+  14:04:40  host c reported an operator's command
+  14:04:40  an operator drained a
+  14:04:40  db stopped on a
+  14:04:40  db was running on b after 160 ms",
         ),
         (
             vec![
@@ -241,11 +275,20 @@ fn an_evacuation_is_reported_with_its_reason() {
                 journal_of_b(),
                 c(OrderKind::MaintenanceOn, "maintenance of a for 1 h (a new board)"),
             ],
-            "db moved from a to b at 14:04:40, because operator root asked: maintenance of a for 1 h (a new board); db runs on b, 160 ms later",
+            "\
+db moved from a to b at an operator's request
+  14:04:40  operator root asked: maintenance of a for 1 h (a new board)
+  14:04:40  db stopped on a
+  14:04:40  db was running on b after 160 ms",
         ),
         (
             vec![left(), journal_of_b()],
-            "db moved from a to b at 14:04:40, because a left the cluster (maintenance); host c reports the operator's command; db runs on b, 160 ms later",
+            "\
+db moved from a to b, because its host gave it up
+  14:04:40  host c reported an operator's command
+  14:04:40  a left the cluster (maintenance)
+  14:04:40  db stopped on a
+  14:04:40  db was running on b after 160 ms",
         ),
         (
             vec![
@@ -254,7 +297,11 @@ fn an_evacuation_is_reported_with_its_reason() {
                     .with_db_placed_on("b"),
                 journal_of_b(),
             ],
-            "db moved from a to b at 14:04:40, because a has a problem (room has failed: /srv is 99 % full); db runs on b, 160 ms later",
+            "\
+db moved from a to b, because its host gave it up
+  14:04:40  a had a problem: room has failed: /srv is 99 % full
+  14:04:40  db stopped on a
+  14:04:40  db was running on b after 160 ms",
         ),
     ]);
 }
@@ -287,15 +334,28 @@ fn a_drained_or_absent_host_is_reported_as_such() {
         vec![left, order(OrderKind::MaintenanceOn, "maintenance of b for 1 h (a new board)")],
         vec![away],
     ]
-    .map(|journals| merged_report(journals, "b").headline);
+    .map(|journals| merged_report(journals, "b").summary.to_string());
     assert_eq!(
         actual,
         [
-            "b runs no workloads since 14:04:40: an operator has drained this host; host c reports the operator's command",
-            "b began to move its workloads to other hosts at 14:04:40: an operator drains this host; b was not fenced; operator root asked: drain b (a new disk)",
-            "b left the cluster at 14:04:40 (maintenance); b was not fenced; operator root asked: maintenance of b for 1 h (a new board)",
-            "b was fenced at 14:04:10: unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3); confirmed off by bmc-b 600 ms later; b was fenced and has not returned within 15 min (since 14:19:10)",
-        ]
+            "\
+b runs no workloads: an operator has drained this host
+  14:04:40  host c reported an operator's command",
+            "\
+b was evacuated without being fenced
+  14:04:40  b began to move its workloads to other hosts: an operator drains this host
+  14:04:40  operator root asked: drain b (a new disk)",
+            "\
+b left the cluster without being fenced
+  14:04:40  b left the cluster (maintenance)
+  14:04:40  operator root asked: maintenance of b for 1 h (a new board)",
+            "\
+b was fenced
+  14:04:08  b became unreachable from a
+  14:04:10  a (coordinator, quorate with 2 of 3 votes) decided to fence b: unreachable for 1.03 s
+  14:04:10  b was confirmed off by bmc-b, 600 ms after the decision
+  14:19:10  alarm: b was fenced and has not returned within 15 min",
+        ],
     );
 }
 
@@ -320,21 +380,30 @@ fn a_failed_workload_is_reported_with_the_fault_and_the_recovery() {
         "workload db failed 3 times on a",
         db_subject(Some("a")),
     );
-    assert_db_headlines(vec![
+    assert_db_summaries(vec![
         (
             vec![crashed()],
-            "db failed on a at 14:04:40: part 1 (command) has stopped; db runs on a again, 100 ms later",
+            "\
+db failed on a, and was restarted
+  14:04:40  db failed on a: part 1 (command) has stopped
+  14:04:40  db was running on a again after 100 ms",
         ),
         (
             vec![hung],
-            "db failed on a at 14:04:40: the http check failed: no answer within 400 ms; db runs on a again, 951 ms later",
+            "\
+db failed on a, and was restarted
+  14:04:40  db failed on a: the http check failed: no answer within 400 ms
+  14:04:40  db was running on a again after 951 ms",
         ),
         (
             vec![
                 failed_three_times.with_db_placed_on("b"),
                 JournalBuilder::for_host("b").at(103_000).with_db_running(),
             ],
-            "db failed 3 times on a, the last time at 14:04:42: exit status 1; db runs on b, 982 ms later",
+            "\
+db failed 3 times on a, and moved to b
+  14:04:42  db failed 3 times on a, most recently: exit status 1
+  14:04:43  db was running on b after 982 ms",
         ),
     ]);
 }
@@ -368,28 +437,42 @@ fn a_waiting_workload_is_reported_with_what_it_waits_for() {
         san,
     );
     let held_back_message = "workload db is not started: two workloads have its address";
-    assert_db_headlines(vec![
+    assert_db_summaries(vec![
         (
             vec![with_runs_nowhere_alarm(
                 lost().with_fence_failure(4_000, "b", "no level could prove: bmc-b: no answer"),
                 "b is not confirmed off",
             )],
-            "since 14:04:23, workload db runs nowhere: b is not confirmed off. b was NOT fenced: no fence device confirmed the fence (bmc-b: no answer); unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3) at 14:04:10",
+            "\
+db is not running, and b was NOT fenced: no fence device confirmed the fence
+  14:04:08  b became unreachable from a
+  14:04:10  a (coordinator, quorate with 2 of 3 votes) decided to fence b: unreachable for 1.03 s
+  14:04:14  an attempt to fence b failed: bmc-b: no answer
+  14:04:23  alarm: workload db runs nowhere: b is not confirmed off",
         ),
         (
             vec![with_runs_nowhere_alarm(budget, "b is not confirmed off")],
-            "since 14:04:19, workload db runs nowhere: b is not confirmed off. b was NOT fenced: the fence budget is spent and bmc-b reads on; unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3) at 14:04:10",
+            "\
+db is not running, and b was NOT fenced: the fence budget is spent and bmc-b reads on
+  14:04:08  b became unreachable from a
+  14:04:10  a (coordinator, quorate with 2 of 3 votes) decided to fence b: unreachable for 1.03 s
+  14:04:19  alarm: workload db runs nowhere: b is not confirmed off",
         ),
         (
             vec![with_runs_nowhere_alarm(
                 three_host_journal(),
                 "it waits for workload dns, which is not running",
             )],
-            "since 14:03:19, workload db runs nowhere: it waits for workload dns, which is not running",
+            "\
+db is not running
+  14:03:19  alarm: workload db runs nowhere: it waits for workload dns, which is not running",
         ),
         (
             vec![with_runs_nowhere_alarm(storage, "none of its hosts can run it now")],
-            "since 14:03:19, workload db runs nowhere: none of its hosts can run it now. storage san has failed on a: not mounted",
+            "\
+db is not running
+  14:03:19  alarm: workload db runs nowhere: none of its hosts can run it now
+  storage san has failed on a: not mounted",
         ),
         (
             vec![with_runs_nowhere_alarm(
@@ -401,7 +484,9 @@ fn a_waiting_workload_is_reported_with_what_it_waits_for() {
                 ),
                 "none can run it",
             )],
-            "since 14:03:10, workload db is not started: two workloads have its address",
+            "\
+db is not running
+  14:03:10  alarm: workload db is not started: two workloads have its address",
         ),
     ]);
 }
@@ -424,18 +509,30 @@ fn a_workload_on_a_lost_host_is_reported_with_that_hosts_incident() {
         incarnation: NamedIncarnation { host: "a".to_owned(), life: "2".repeat(16) },
         resumed: false,
     };
-    assert_db_headlines(vec![
+    assert_db_summaries(vec![
         (
             vec![fenced],
-            "db moved from b to a at 14:04:10. b was fenced at 14:04:10: unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3); confirmed off by bmc-b 601 ms later; db runs on a, 1.73 s after b was last reachable",
+            "\
+db moved from b to a, because b was fenced
+  14:04:08  b became unreachable from a
+  14:04:10  a (coordinator, quorate with 2 of 3 votes) decided to fence b: unreachable for 1.03 s
+  14:04:10  b was confirmed off by bmc-b, 601 ms after the decision
+  14:04:10  db was running on a, 1.73 s after b was last reachable",
         ),
         (
             vec![killed],
-            "db was stopped on b at 14:04:13. b killed its workloads at 14:04:13: no quorum for 3 s (it had 1 of 3 votes and had lost a)",
+            "\
+db was stopped on b, because b killed its workloads: no quorum for 3 s
+  14:04:13  b had 1 of 3 votes and had lost contact with a
+  14:04:13  b killed its workloads",
         ),
         (
             vec![rebooted.at(200_000).with_event(0, started)],
-            "db ran on a. a started again at 14:06:20. Its audit log ends at 14:03:10 without a reason, so it lost its power, was reset or was fenced. The audit logs of the other hosts show which",
+            "\
+db ran on a, and then a went down without recording a reason
+  14:03:10  a wrote its last audit record
+  14:06:20  a started again
+  a lost power, was reset or was fenced. The audit logs of the other hosts show which",
         ),
     ]);
 }
@@ -461,18 +558,26 @@ fn a_live_migration_is_reported_as_such() {
     let arrived = db_event(WorkloadState::Running, "found running", Some(WorkloadChangeReason::FoundRunning));
     // The source host notices a moment later that the workload is gone.
     let lost = journal_of_a().with_db_failure(200, "the workload stopped by itself", 1);
-    assert_db_headlines(vec![
+    assert_db_summaries(vec![
         (
             vec![from, JournalBuilder::for_host("b").at(108_990).with_event(0, arrived.clone())],
-            "db was migrated live from a to b at 14:04:40, because operator root asked: move db to b (patches); db runs on b, 8.99 s later",
+            "\
+db was live-migrated from a to b at an operator's request
+  14:04:40  operator root asked: move db to b (patches)
+  14:04:48  db was running on b after 8.99 s",
         ),
         (
             vec![stayed],
-            "db was to leave a at 14:04:40, because operator root asked: move db to b (patches); the live migration failed, and db goes on running on a",
+            "\
+db was due to leave a at an operator's request, but the live migration failed
+  14:04:40  operator root asked: move db to b (patches)
+  14:04:40  the live migration failed, and db kept running on a",
         ),
         (
             vec![lost, JournalBuilder::for_host("b").at(100_000).with_event(0, arrived)],
-            "db was migrated live from a to b at 14:04:40, by `virsh` or another program",
+            "\
+db was live-migrated from a to b by `virsh` or another program
+  14:04:40  b noticed the migration",
         ),
     ]);
 }
@@ -491,18 +596,27 @@ fn minor_events_do_not_hide_a_serious_change() {
         subject: db_subject(None),
         ..Default::default()
     };
-    assert_db_headlines(vec![
+    assert_db_summaries(vec![
         (
             vec![crashed().with_alarm(0, "the fence path bmc-b does not work: login refused")],
-            "db failed on a at 14:04:40: part 1 (command) has stopped; db runs on a again, 100 ms later",
+            "\
+db failed on a, and was restarted
+  14:04:40  db failed on a: part 1 (command) has stopped
+  14:04:40  db was running on a again after 100 ms",
         ),
         (
             vec![crashed().with_event(0, refused.clone())],
-            "db failed on a at 14:04:40: part 1 (command) has stopped; db runs on a again, 100 ms later",
+            "\
+db failed on a, and was restarted
+  14:04:40  db failed on a: part 1 (command) has stopped
+  14:04:40  db was running on a again after 100 ms",
         ),
         (
             vec![JournalBuilder::for_host("c").with_event(0, refused)],
-            "nothing was done with db at 14:03:10: operator root asked: move db (typo): refused: no other host can run it",
+            "\
+nothing was done to db: an operator's command was refused
+  14:03:10  operator root asked: move db (typo)
+  14:03:10  refused: no other host can run it",
         ),
     ]);
 }
@@ -525,10 +639,19 @@ fn a_stale_replica_is_reported_with_the_time_it_fell_behind() {
     let replica_journal = JournalBuilder::for_host("b")
         .at(199_990)
         .with_event(0, replica_change(ReplicaChange::RemovedFromSyncSet, "b", &["a"]));
-    let started = "db was started on a at 14:03:10. The audit log of the host where it ran before shows why; db runs on a, 100 ms later";
-    let out_of_sync_sentence = "The replica on b lacks all writes since 14:06:19, when a went on without it";
-    assert_db_headlines(vec![
-        (vec![out_of_sync(), replica_journal], &format!("{started}. {out_of_sync_sentence}")),
+    let started = "\
+db was started on a
+  14:03:10  db was running on a after 100 ms
+  the audit log of the host where it ran before shows why";
+    assert_db_summaries(vec![
+        (
+            vec![out_of_sync(), replica_journal],
+            "\
+db was started on a
+  14:03:10  db was running on a after 100 ms
+  14:06:19  a continued without the replica on b, which lacks all writes since then
+  the audit log of the host where it ran before shows why",
+        ),
         (
             vec![
                 out_of_sync().with_event(5_000, replica_change(ReplicaChange::BackInSync, "b", &["a", "b"])),

@@ -3,17 +3,17 @@
 //! Other modules decide what happened, and pass the result here to be put into words. This file has the
 //! phrases that several parts of a report share. The sentence for each step of the timeline is in `records/`.
 
-pub(super) mod headline;
+pub(super) mod host;
 pub(super) mod not_done;
 pub(super) mod workload;
 
 use palisade_client::duration::format_precise_duration;
-use palisade_core::record::{FenceDecided, FenceFailed, FenceFailure, FenceReason, Operator};
+use palisade_core::record::{Alarm, FenceDecided, FenceFailed, FenceFailure, FenceReason, Operator};
 
-use super::TimedRecord;
+use super::SummaryStep;
 use super::clocks::clamp_span_ms;
 use super::legacy_records::operator_name;
-use super::typed_record::{ExclusionOrder, VoteState};
+use super::typed_record::{ExclusionOrder, TypedRecord, VoteState};
 
 pub(super) fn last_contact(host: &str, observer: &str) -> String {
     format!("last contact between {observer} and {host}")
@@ -24,31 +24,37 @@ pub(super) fn prior_problem(record: &str) -> String {
 }
 
 pub(super) fn fault_before_crash(host: &str, fault: &str) -> String {
-    format!("before that, {host} had reported: {fault}")
+    format!("before it went down, {host} reported: {fault}")
 }
 
 pub(super) fn fault_found_after_boot(host: &str, fault: &str) -> String {
     format!("after its boot, {host} reported: {fault}")
 }
 
+pub(super) fn alarm_step(alarm: &TypedRecord<'_, Alarm>) -> SummaryStep {
+    SummaryStep::at(alarm.timed, format!("alarm: {}", alarm.message))
+}
+
 /// Describes the operator's order behind a drain or a maintenance.
-pub(super) fn exclusion_order(order: &ExclusionOrder<'_>) -> String {
+pub(super) fn exclusion_step(order: &ExclusionOrder<'_>) -> SummaryStep {
     match order {
-        ExclusionOrder::Order(order) => operator_order(order),
-        ExclusionOrder::ReportedByPeer(change) => {
-            format!("{} reports the operator's command", operator_name(&change.ordered_by))
-        }
+        ExclusionOrder::Order(order) => order_step(order),
+        ExclusionOrder::ReportedByPeer(change) => SummaryStep::at(
+            change.timed,
+            format!("{} reported an operator's command", operator_name(&change.ordered_by)),
+        ),
     }
 }
 
 /// Describes an operator's order, including the reason that the operator gave.
-pub(super) fn operator_order(order: &Operator) -> String {
-    format!("operator {} asked: {}", operator_name(&order.ordered_by), order.order_description)
+pub(super) fn order_step(order: &TypedRecord<'_, Operator>) -> SummaryStep {
+    let operator = operator_name(&order.ordered_by);
+    SummaryStep::at(order.timed, format!("operator {operator} asked: {}", order.order_description))
 }
 
-/// Returns the record's wall-clock time, such as `14:03:22`.
-fn time_of_day(record: &TimedRecord) -> &str {
-    record.line.time.get(11..19).unwrap_or(&record.line.time)
+/// Describes an operator's order, and the agent's answer to it.
+fn order_steps(order: &TypedRecord<'_, Operator>) -> [SummaryStep; 2] {
+    [order_step(order), SummaryStep::at(order.timed, &order.outcome)]
 }
 
 pub(super) fn format_list<'a>(names: impl IntoIterator<Item = &'a str>, if_empty: &str) -> String {
@@ -56,13 +62,13 @@ pub(super) fn format_list<'a>(names: impl IntoIterator<Item = &'a str>, if_empty
     if names.is_empty() { if_empty.to_owned() } else { names.join(", ") }
 }
 
-/// Formats a vote count, such as `2 of 3 and the witness`.
+/// Formats a vote count, such as `1 of 2 votes and the witness`.
 pub(super) fn format_votes(votes: &VoteState<'_>) -> String {
-    let VoteState::Counted(quorum) = votes else { return "none yet".to_owned() };
+    let VoteState::Counted(quorum) = votes else { return "no votes yet".to_owned() };
     let witness = if quorum.has_witness_vote { " and the witness" } else { "" };
     match quorum.electorate_size {
-        Some(electorate_size) => format!("{} of {electorate_size}{witness}", quorum.votes.len()),
-        None => format!("{}{witness}", quorum.needed_votes_text),
+        Some(electorate_size) => format!("{} of {electorate_size} votes{witness}", quorum.votes.len()),
+        None => format!("{} votes{witness}", quorum.needed_votes_text),
     }
 }
 
@@ -94,7 +100,7 @@ pub(super) fn fence_reason(decision: &FenceDecided) -> String {
         }
         FenceReason::PartlyConnected => "some members could not reach the host".to_owned(),
         FenceReason::Operator { ordered_by, reason } => {
-            format!("operator {} ordered the fence: {reason}", operator_name(ordered_by))
+            format!("operator {} requested the fence: {reason}", operator_name(ordered_by))
         }
         FenceReason::LostStorage | FenceReason::LostStorageWithoutDevice | FenceReason::Other => {
             decision.reason_text.clone()
@@ -102,14 +108,19 @@ pub(super) fn fence_reason(decision: &FenceDecided) -> String {
     }
 }
 
-/// Describes why a fence attempt produced no proof.
-pub(super) fn fence_failure(failed: &FenceFailed) -> String {
-    let reason = match failed.reason_code {
+/// Says in a few words why a fence attempt produced no proof.
+fn fence_failure_reason(failed: &FenceFailed) -> &str {
+    match failed.reason_code {
         Some(FenceFailure::NotConfirmed) => "no fence device confirmed the fence",
         Some(FenceFailure::TimedOut) => "no fence device confirmed the fence in time",
         Some(FenceFailure::NoDevice) => "no fence device can be used",
         Some(FenceFailure::Other) | None => &failed.reason,
-    };
+    }
+}
+
+/// Describes why a fence attempt produced no proof, with the answers of the devices.
+pub(super) fn fence_failure(failed: &FenceFailed) -> String {
+    let reason = fence_failure_reason(failed);
     if failed.device_answers.is_empty() {
         reason.to_owned()
     } else {

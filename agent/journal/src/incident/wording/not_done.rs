@@ -34,7 +34,7 @@ pub(in super::super) fn alarm(alarm: &TypedRecord<'_, Alarm>) -> String {
 }
 
 pub(in super::super) fn power_was_off() -> String {
-    "powering the host off: this was not necessary, because the host was already off. The command to power it off was sent only to confirm this".to_owned()
+    "powering the host off: it was already off, and the command was sent only to confirm that".to_owned()
 }
 
 pub(in super::super) fn isolated_host_not_treated_as_off(host: &str) -> String {
@@ -47,7 +47,7 @@ pub(in super::super) fn no_quorum(host: &str, quorum: &TypedRecord<'_, Quorum>) 
     let observer = quorum.timed.writer();
     let votes = format_votes(&VoteState::Counted(quorum.record));
     format!(
-        "fencing {host}: {observer} had no quorum ({votes} votes), and only hosts with a quorum fence other hosts"
+        "fencing {host}: {observer} had no quorum ({votes}), and a host without quorum never fences another"
     )
 }
 

@@ -66,6 +66,17 @@ impl<'a> ChangeDetails<'a> {
         self.records_of_kind::<Workload>().filter(|update| update.state == WorkloadState::Failed)
     }
 
+    /// Returns the record in which the workload had finished stopping. There is none after a live migration,
+    /// in which the workload keeps running.
+    pub(in super::super) fn completed_stop(&self) -> Option<&'a TimedRecord> {
+        if self.was_migrated() {
+            return None;
+        }
+        let mut updates =
+            self.records_of_kind::<Workload>().skip_while(|update| update.state != WorkloadState::Stopping);
+        updates.find(|update| update.state == WorkloadState::Stopped).map(|update| update.timed)
+    }
+
     /// The host that the change is mostly about.
     pub(super) fn main_host(&self) -> &'a str {
         self.previous_host.unwrap_or(self.first_record.writer())

@@ -17,10 +17,12 @@ use palisade_core::record::{Alarm, AlarmCleared, Desired, Operator};
 
 use super::grouping::{self, Incident};
 use super::typed_record::{ExclusionOrder, TypedRecord};
-use super::wording::headline::join_clauses;
 use super::wording::workload as wording;
-use super::wording::{exclusion_order, operator_order};
-use super::{ClusterNames, IncidentCause, IncidentReport, ReportFilter, TimedRecord, build_report_with};
+use super::wording::{exclusion_step, order_step};
+use super::{
+    ClusterNames, IncidentCause, IncidentReport, IncidentSummary, ReportFilter, SummaryStep, TimedRecord,
+    build_report_with,
+};
 use changes::WorkloadChange;
 pub(super) use details::{ChangeDetails, FinalState};
 use reason::ChangeReason;
@@ -135,7 +137,7 @@ impl<'a> ChangeSearch<'a> {
     ) -> Option<IncidentReport> {
         let details = ChangeDetails::new(self.all, change, name)?;
         let reason = details.reason(self);
-        let (mut cause, mut headline) = explain_change(&details, &reason);
+        let (mut cause, mut summary) = explain_change(&details, &reason);
         let mut needs_other_journal = reason.needs_other_journal() || details.needs_other_journal();
 
         // If the workload's new host has gone down since, that matters more than the change itself.
@@ -143,7 +145,7 @@ impl<'a> ChangeSearch<'a> {
             if scope == ReportScope::UpToNow { details.later_host_incident(self) } else { None };
         if let Some(later) = &later_incident {
             cause = later.cause;
-            headline = wording::join_sentences([&wording::previous_location(&details), &later.headline]);
+            summary = wording::host_went_down_later(&details, &later.summary);
             needs_other_journal = later.cause.is_unexplained();
         }
 
@@ -160,9 +162,9 @@ impl<'a> ChangeSearch<'a> {
             None => details.main_host().to_owned(),
         };
         if scope == ReportScope::UpToNow {
-            let (indices, sentences) = self.replication_since(change, name);
+            let (indices, steps) = self.replication_since(change, name);
             record_indices.extend(indices);
-            headline = wording::join_sentences([&headline].into_iter().chain(&sentences));
+            summary = summary.with_steps(steps);
         }
         if let Some(order) = reason.host_order() {
             record_indices.extend(self.all.iter().position(|record| std::ptr::eq(record, order)));
@@ -181,24 +183,24 @@ impl<'a> ChangeSearch<'a> {
         };
         Some(IncidentReport {
             needs_other_journal,
-            ..build_report_with(self.all, &incident, self.names, |_| (cause, headline))
+            ..build_report_with(self.all, &incident, self.names, |_| (cause, summary))
         })
     }
 
-    /// Returns the indices of the records about the workload's replicas since `change` began, and sentences
+    /// Returns the indices of the records about the workload's replicas since `change` began, and steps
     /// about lost writes and stale replicas.
-    fn replication_since(&self, change: &WorkloadChange, name: &str) -> (Vec<usize>, Vec<String>) {
+    fn replication_since(&self, change: &WorkloadChange, name: &str) -> (Vec<usize>, Vec<SummaryStep>) {
         let replica_records = replication::records_since(self.all, name, change.start_index());
         let mut indices: Vec<usize> = replica_records.iter().map(|(index, _)| *index).collect();
-        let mut sentences = Vec::new();
+        let mut steps = Vec::new();
         if let Some((index, loss)) = replication::last_data_loss(self.all, name, change.start_index()) {
             indices.push(index);
-            sentences.push(wording::data_loss(&loss));
+            steps.push(wording::data_loss(&loss));
         }
-        sentences.extend(
+        steps.extend(
             replication::out_of_sync_records(&replica_records).iter().map(wording::replica_out_of_sync),
         );
-        (indices, sentences)
+        (indices, steps)
     }
 }
 
@@ -225,26 +227,24 @@ pub(super) fn workload_of(record: &TimedRecord) -> Option<&str> {
     event.workload().map(|workload| workload.name.as_str()).or_else(subject_workload)
 }
 
-/// Returns the cause of a change, and a headline that says what happened, why, and where the workload is now.
-fn explain_change(details: &ChangeDetails<'_>, reason: &ChangeReason<'_>) -> (IncidentCause, String) {
-    let final_state = details.final_state();
+/// Returns the cause of a change, and a summary that says what happened, why, and where the workload is now.
+fn explain_change(
+    details: &ChangeDetails<'_>,
+    reason: &ChangeReason<'_>,
+) -> (IncidentCause, IncidentSummary) {
+    let name = details.workload;
     let mut outage_start = details.first_record;
-    let (cause, statement) = match reason {
+    let (cause, mut summary) = match reason {
         ChangeReason::Order(order) if order.refusal.is_some() => {
-            return (IncidentCause::OrderRefused, wording::order_refused(details.workload, order));
+            return (IncidentCause::OrderRefused, wording::order_refused(name, order));
         }
         ChangeReason::Order(order) => (
             IncidentCause::WorkloadOrder,
-            wording::change_with_reason(details, &final_state, &operator_order(order)),
+            wording::changed_by_operator(details).with_steps([order_step(order)]),
         ),
-        ChangeReason::OrderReportedByPeer(desired) => (
-            IncidentCause::WorkloadOrder,
-            wording::change_with_reason(
-                details,
-                &final_state,
-                &wording::desired_state_changed(desired, &final_state),
-            ),
-        ),
+        ChangeReason::OrderReportedByPeer(desired) => {
+            (IncidentCause::WorkloadOrder, wording::desired_state_changed(details, desired))
+        }
         ChangeReason::Failed { count, last } => {
             // Measure the outage from the last time that the workload failed after being healthy. Later
             // failures are failed restarts within the same outage.
@@ -252,62 +252,34 @@ fn explain_change(details: &ChangeDetails<'_>, reason: &ChangeReason<'_>) -> (In
                 .failures()
                 .rfind(|failure| failure.last_healthy_ago_ms.is_some())
                 .map_or(last.timed, |failure| failure.timed);
-            (IncidentCause::WorkloadFailed, wording::failed(details.workload, *count, last))
+            (IncidentCause::WorkloadFailed, wording::failed(details, *count, last))
         }
         ChangeReason::ManualMigration => {
-            return (IncidentCause::WorkloadOrder, wording::migrated_manually(details, &final_state));
+            return (IncidentCause::WorkloadOrder, wording::migrated_manually(details));
         }
         ChangeReason::HostGaveUpWorkload { reason: text, order } => {
-            let text = match order {
-                Some(ExclusionOrder::Order(order)) => &operator_order(order),
-                Some(ExclusionOrder::ReportedByPeer(_)) | None => text,
+            let summary = match order {
+                Some(ExclusionOrder::Order(_)) => wording::changed_by_operator(details),
+                Some(ExclusionOrder::ReportedByPeer(_)) | None => wording::given_up_by_host(details, text),
             };
-            (IncidentCause::HostGaveUpWorkload, wording::change_with_reason(details, &final_state, text))
+            (IncidentCause::HostGaveUpWorkload, summary.with_cause(order.as_ref().map(exclusion_step)))
         }
-        ChangeReason::Alarm { alarm, host_incident: host, unmet_needs } => {
-            let host = host.iter().map(|host| &host.headline);
-            return (
-                IncidentCause::WorkloadDown,
-                wording::join_sentences([&wording::alarm(alarm)].into_iter().chain(host).chain(unmet_needs)),
-            );
+        ChangeReason::Alarm { alarm, host_incident, unmet_needs } => {
+            let summary = wording::alarm(name, alarm, host_incident.as_ref().map(|host| &host.summary));
+            return (IncidentCause::WorkloadDown, summary.with_notes(unmet_needs.iter().cloned()));
         }
         ChangeReason::HostIncident(host) => {
-            let moved_at =
-                if let FinalState::Runs { record: start, .. } = final_state { start } else { outage_start };
-            return (
-                host.cause,
-                wording::join_sentences([
-                    &wording::change_summary(details, &final_state, moved_at),
-                    &host.headline,
-                ]),
-            );
+            return (host.cause, wording::changed_by_host_incident(details, host.cause, &host.summary));
         }
-        ChangeReason::Unknown { is_first_start } => (
-            IncidentCause::UnexplainedStart,
-            wording::unexplained_change(details, &final_state, *is_first_start),
-        ),
+        ChangeReason::Unknown { is_first_start } => {
+            (IncidentCause::UnexplainedStart, wording::unexplained_change(details, *is_first_start))
+        }
     };
     // After an order, the workload may have failed where it was to run.
-    let failures = match details.failures().next_back() {
-        Some(last) if cause != IncidentCause::WorkloadFailed => {
-            Some(wording::failed(details.workload, details.failures().count(), &last))
-        }
-        Some(_) | None => None,
-    };
-    let peer_report = if let ChangeReason::HostGaveUpWorkload {
-        order: Some(order @ ExclusionOrder::ReportedByPeer(_)),
-        ..
-    } = reason
+    if cause != IncidentCause::WorkloadFailed
+        && let Some(last) = details.failures().next_back()
     {
-        Some(exclusion_order(order))
-    } else {
-        None
-    };
-    (
-        cause,
-        join_clauses(
-            statement,
-            [peer_report, failures, wording::current_location(details, &final_state, outage_start)],
-        ),
-    )
+        summary = summary.with_steps([wording::last_failure(name, details.failures().count(), &last)]);
+    }
+    (cause, wording::with_outcome(summary, details, outage_start))
 }

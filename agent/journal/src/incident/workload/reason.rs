@@ -10,7 +10,7 @@ use super::super::facts::IncidentFacts;
 use super::super::grouping::{AFTERMATH_MS, Incident};
 use super::super::typed_record::{ExclusionOrder, HostExclusion, TypedRecord};
 use super::super::wording::workload as wording;
-use super::super::{IncidentCause, TimedRecord, cause};
+use super::super::{IncidentCause, IncidentSummary, TimedRecord, cause};
 use super::ChangeSearch;
 use super::details::{ChangeDetails, FinalState};
 
@@ -40,11 +40,11 @@ pub(super) enum ChangeReason<'a> {
     Unknown { is_first_start: bool },
 }
 
-/// An incident of a host, with its cause and headline.
+/// An incident of a host, with its cause and summary.
 pub(super) struct ExplainedIncident {
     pub(super) incident: Incident,
     pub(super) cause: IncidentCause,
-    pub(super) headline: String,
+    pub(super) summary: IncidentSummary,
 }
 
 impl ChangeReason<'_> {
@@ -229,7 +229,7 @@ impl<'a> ChangeDetails<'a> {
         incident: &Incident,
         search: &ChangeSearch<'_>,
     ) -> Option<ExplainedIncident> {
-        let (cause, headline) = cause::explain(&IncidentFacts::new(self.all_records, incident, search.names));
+        let (cause, summary) = cause::explain(&IncidentFacts::new(self.all_records, incident, search.names));
         let may_have_ended_workloads = match cause {
             IncidentCause::Fenced
             | IncidentCause::FoundOff
@@ -258,7 +258,7 @@ impl<'a> ChangeDetails<'a> {
             | IncidentCause::Nothing => false,
         };
         if may_have_ended_workloads {
-            Some(ExplainedIncident { incident: incident.clone(), cause, headline })
+            Some(ExplainedIncident { incident: incident.clone(), cause, summary })
         } else {
             None
         }
