@@ -3,7 +3,8 @@ info:
   title: Palisade
   version: "1"
   description: >-
-    The state of one cluster or of many, their incidents, backups, drills and plans, and orders. Each request needs a token from `palisade web token`.
+    Reports the state, incidents, backups, drills and plans of one or many clusters, and accepts commands.
+    Each request needs a token from `palisade web token`.
     A later release may add fields, so ignore unknown ones. Fields that end in `_ms` are times in milliseconds.
   license: { name: Apache-2.0, identifier: Apache-2.0 }
 security:
@@ -12,7 +13,7 @@ paths:
   /v1/clusters:
     get:
       operationId: listClusters
-      summary: All clusters, the worst first
+      summary: All clusters, worst first
       parameters:
         - { name: name, in: query, description: Only clusters whose name contains this text, schema: { type: string } }
       responses:
@@ -44,7 +45,7 @@ paths:
                 required: [cluster, problems, readiness, status]
                 properties:
                   cluster: { $ref: "#/components/schemas/Cluster" }
-                  problems: { type: array, description: The worst first, items: { $ref: "#/components/schemas/Finding" } }
+                  problems: { type: array, description: Worst first, items: { $ref: "#/components/schemas/Finding" } }
                   readiness:
                     type: [object, "null"]
                     required: [score, parts]
@@ -71,7 +72,7 @@ paths:
   /v1/hosts/{id}:
     get:
       operationId: getHost
-      summary: One host, by its name
+      summary: One host, by name
       parameters: [$ref: "#/components/parameters/Id", $ref: "#/components/parameters/Cluster"]
       responses:
         "200":
@@ -87,7 +88,7 @@ paths:
   /v1/workloads/{id}:
     get:
       operationId: getWorkload
-      summary: One workload, by its name
+      summary: One workload, by name
       parameters: [$ref: "#/components/parameters/Id", $ref: "#/components/parameters/Cluster"]
       responses:
         "200":
@@ -103,7 +104,7 @@ paths:
   /v1/incidents:
     get:
       operationId: listIncidents
-      summary: The newest incidents of one cluster, the newest first
+      summary: The recent incidents of one cluster, newest first
       parameters: [$ref: "#/components/parameters/Cluster"]
       responses:
         "200":
@@ -139,7 +140,7 @@ paths:
   /v1/backups:
     get:
       operationId: listBackups
-      summary: The backups of one cluster, as the hosts that make them report them
+      summary: The backups of one cluster, as reported by the hosts that run them
       parameters: [$ref: "#/components/parameters/Cluster"]
       responses:
         "200":
@@ -159,11 +160,11 @@ paths:
   /v1/drills:
     get:
       operationId: listDrills
-      summary: The drills of one cluster, the newest first
+      summary: The drills of one cluster, newest first
       parameters: [$ref: "#/components/parameters/Cluster"]
       responses:
         "200":
-          description: The drills. A server for many clusters knows none
+          description: The drills. Always empty on a server for many clusters
           content:
             application/json:
               schema:
@@ -179,7 +180,7 @@ paths:
   /v1/drills/{id}:
     get:
       operationId: getDrill
-      summary: One drill, by its number
+      summary: One drill, by number
       parameters: [$ref: "#/components/parameters/Id", $ref: "#/components/parameters/Cluster"]
       responses:
         "200":
@@ -199,7 +200,7 @@ paths:
       parameters: [$ref: "#/components/parameters/Cluster"]
       responses:
         "200":
-          description: The plans. A server for many clusters knows none
+          description: The plans. Always empty on a server for many clusters
           content:
             application/json:
               schema:
@@ -215,7 +216,7 @@ paths:
   /v1/plans/{id}:
     get:
       operationId: getPlan
-      summary: One plan, by its name
+      summary: One plan, by name
       parameters: [$ref: "#/components/parameters/Id", $ref: "#/components/parameters/Cluster"]
       responses:
         "200":
@@ -231,11 +232,11 @@ paths:
   /v1/notifications:
     get:
       operationId: listNotifications
-      summary: The newest notifications of one cluster, the newest first
+      summary: The recent notifications of one cluster, newest first
       parameters: [$ref: "#/components/parameters/Cluster"]
       responses:
         "200":
-          description: The notifications. A server for many clusters knows none
+          description: The notifications. Always empty on a server for many clusters
           content:
             application/json:
               schema:
@@ -251,7 +252,7 @@ paths:
   /v1/orders:
     get:
       operationId: listOrders
-      summary: The commands that were given to this server since its machine booted, and those that wait on any host, the newest first
+      summary: The commands submitted to this server since its machine booted, and those awaiting approval on any host, newest first
       parameters:
         - { name: cluster, in: query, description: Only the commands for this cluster, schema: { type: string } }
       responses:
@@ -269,15 +270,14 @@ paths:
         "429": { $ref: "#/components/responses/TooMany" }
     post:
       operationId: giveOrder
-      summary: Give a command
+      summary: Submit a command
       description: >-
-        Needs the role `operate`, for drills the role `drill`, and for `confirm` the role `admin`. A server on a host takes the command by its parts.
-        A server for many clusters takes only
-        `signed`.
+        Requires the role `operate`. The role `drill` is enough for drills, and `confirm` requires `admin`. A server on a cluster host takes the
+        command as separate fields. A server for many clusters accepts only `signed`.
       parameters:
         - name: Idempotency-Key
           in: header
-          description: A second command of this token with the same key is refused, unless the first one was rejected
+          description: A second command with the same token and key is refused, unless the first one was rejected
           schema: { type: string, maxLength: 128 }
       requestBody:
         required: true
@@ -313,7 +313,7 @@ paths:
         "429": { $ref: "#/components/responses/TooMany" }
     delete:
       operationId: withdrawOrder
-      summary: Withdraw a command that waits for a second operator
+      summary: Withdraw a command that is waiting for a second operator
       parameters: [$ref: "#/components/parameters/Id"]
       responses:
         "200":
@@ -331,7 +331,7 @@ paths:
   /v1/previews:
     post:
       operationId: previewOrder
-      summary: What a command would do. It is not given, and needs no reason
+      summary: Preview what a command would do, without running it. No reason is required
       parameters: [$ref: "#/components/parameters/Cluster"]
       requestBody:
         required: true
@@ -341,7 +341,7 @@ paths:
             example: { order: drain, about: b }
       responses:
         "200":
-          description: Sentences for people
+          description: Human-readable sentences
           content:
             application/json:
               schema:
@@ -349,10 +349,10 @@ paths:
                 required: [warnings, losses, consequences]
                 properties:
                   warnings: { type: array, items: { type: string }, description: What the command stops or destroys }
-                  losses: { type: array, items: { type: string }, description: The protection that it takes away }
-                  consequences: { type: array, items: { type: string }, description: What happens }
-                  obstacle: { type: [string, "null"], description: Why the command cannot work }
-                  evidence: { type: [string, "null"], description: "For `confirm`: what the fence devices of the host have answered" }
+                  losses: { type: array, items: { type: string }, description: The protection that the command removes }
+                  consequences: { type: array, items: { type: string }, description: What will happen }
+                  obstacle: { type: [string, "null"], description: Why the command cannot succeed }
+                  evidence: { type: [string, "null"], description: "For `confirm`: the responses of the host's fence devices" }
         "400": { $ref: "#/components/responses/NotValid" }
         "401": { $ref: "#/components/responses/NoToken" }
         "403": { $ref: "#/components/responses/WrongRole" }
@@ -364,8 +364,8 @@ paths:
   /v1/orders/{id}/approvals:
     post:
       operationId: approveOrder
-      summary: Approve a command that waits for a second operator
-      description: Needs the role `operate`, and another token than the one that gave the command.
+      summary: Approve a command that is waiting for a second operator
+      description: Requires the role `operate`, and a different token from the one that submitted the command.
       parameters: [$ref: "#/components/parameters/Id"]
       responses:
         "202": { $ref: "#/components/responses/Taken" }
@@ -379,7 +379,7 @@ paths:
   /metrics:
     get:
       operationId: getMetrics
-      summary: The numbers of refused requests, for Prometheus
+      summary: Counts of refused requests, for Prometheus
       responses:
         "200":
           description: The metrics of this server
@@ -392,13 +392,13 @@ components:
   securitySchemes:
     token: { type: http, scheme: bearer }
   parameters:
-    Cluster: { name: cluster, in: query, description: The name of the cluster. Needed if there are several, schema: { type: string } }
+    Cluster: { name: cluster, in: query, description: The name of the cluster. Required if there are several, schema: { type: string } }
     Id: { name: id, in: path, required: true, schema: { type: string, minLength: 1 } }
   responses:
     Taken:
-      description: The command was taken. Its `state` says how far it is
+      description: The command was received. Its `state` shows its progress
       headers:
-        Location: { description: The address of the command, required: true, schema: { type: string } }
+        Location: { description: The URL of the command, required: true, schema: { type: string } }
       content:
         application/json:
           schema: { $ref: "#/components/schemas/Order" }
@@ -409,7 +409,7 @@ components:
       description: The token is missing, unknown or expired
       content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
     WrongRole:
-      description: The token lacks the role
+      description: The token does not have the required role
       content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
     NotFound:
       description: There is no such cluster, incident, drill, plan or command
@@ -418,13 +418,13 @@ components:
       description: The body did not arrive within 5 s
       content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
     Rejected:
-      description: The command was rejected, or was sent before
+      description: The command was rejected, or was already submitted
       content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
     TooLarge:
-      description: The body has more than 16 KiB
+      description: The body is larger than 16 KiB
       content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
     TooMany:
-      description: Too many wrong tokens came from this address, or too many commands were given
+      description: Too many invalid tokens came from this address, or too many commands were submitted
       content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
     Unavailable:
       description: No host has reported yet, or the broker is unreachable
@@ -438,8 +438,8 @@ components:
         type: { type: string }
         title: { type: string }
         status: { type: integer }
-        code: { type: string, description: "For programs, such as `wrong_role`" }
-        detail: { type: string, description: "What is wrong, and the way out" }
+        code: { type: string, description: "A machine-readable code, such as `wrong_role`" }
+        detail: { type: string, description: "What is wrong, and how to fix it" }
     State:
       type: string
       enum: [well, planned, alarm, unknown, down]
@@ -450,8 +450,8 @@ components:
         name: { type: string }
         state: { $ref: "#/components/schemas/State" }
         title: { type: string, description: The verdict in a few words }
-        for_ms: { type: [integer, "null"], description: For how long the cluster has been in this state }
-        seen_by: { type: [string, "null"], description: The host whose report counts }
+        for_ms: { type: [integer, "null"], description: How long the cluster has been in this state }
+        seen_by: { type: [string, "null"], description: The host whose report the state is based on }
         age_ms: { type: [integer, "null"], description: The age of this report }
     Finding:
       type: object
@@ -461,7 +461,7 @@ components:
         what: { type: string }
         for_ms: { type: integer }
         why: { type: string }
-        now: { type: string, description: What the cluster does about it }
+        now: { type: string, description: What the cluster is doing about it }
         remedy: { type: string, description: What an operator can do }
         reported_by: { type: array, items: { type: string } }
     Incident:
@@ -493,7 +493,7 @@ components:
             type: object
             required: [at_ms, what, detail]
             properties:
-              at_ms: { type: integer, description: Since the last contact with the lost host }
+              at_ms: { type: integer, description: The time since the last contact with the lost host }
               what: { type: string }
               detail: { type: string }
     Backup:
@@ -502,10 +502,10 @@ components:
       properties:
         name: { type: string }
         host: { type: string }
-        fresh: { type: boolean, description: False if the report of this host is too old to count }
+        fresh: { type: boolean, description: False if this host's report is stale }
         age_ms: { type: integer }
         backup: { type: object, description: "The job that makes the backup, as in `jobs` of `palisade status --json`" }
-        prove: { type: [object, "null"], description: The job that proves it by restoring }
+        prove: { type: [object, "null"], description: The job that runs its restore test }
     DrillVerdict:
       enum: [passed, no_data, failed, aborted]
     Drill:
@@ -522,7 +522,7 @@ components:
         by: { type: string }
         reason: { type: string }
         stage: { enum: [ordered, preparing, fault, ending, ended] }
-        began_ms: { type: integer, description: Since 1970 }
+        began_ms: { type: integer, description: Unix time in milliseconds }
         ended_ms: { type: [integer, "null"] }
         verdict: { oneOf: [$ref: "#/components/schemas/DrillVerdict", type: "null"] }
         aborted: { type: [string, "null"], description: Why it was ended early }
@@ -536,11 +536,11 @@ components:
             properties:
               name: { type: string }
               verdict: { $ref: "#/components/schemas/DrillVerdict" }
-              recovery_ms: { type: [integer, "null"], description: For how long its client got no answer }
+              recovery_ms: { type: [integer, "null"], description: How long its client got no response }
               recovery_target_ms: { type: [integer, "null"] }
               loss_ms: { type: [integer, "null"], description: Only known for data that the hosts replicate }
               loss_target_ms: { type: [integer, "null"] }
-              asked: { type: string, description: "What its client has asked, and from which host" }
+              asked: { type: string, description: "The request that its client sent, and from which host" }
     Plan:
       type: object
       required: [name, about, steps, last_run]
@@ -548,8 +548,8 @@ components:
         name: { type: string }
         about: { type: string }
         steps: { type: array, items: { type: object, required: [words, command, done, undo] } }
-        asks_time: { type: boolean, description: Whether the plan asks to which time it restores }
-        question: { type: [string, "null"], description: "While the plan waits: the name of this wait, for `question` of the answer" }
+        asks_time: { type: boolean, description: Whether the plan asks for a point in time to restore to }
+        question: { type: [string, "null"], description: "While the plan is waiting: the id of the current question, to be sent as `question` with the answer" }
         last_run:
           type: [object, "null"]
           required: [number, by, reason, began_ms, state, host, at, undoes, steps]
@@ -559,11 +559,11 @@ components:
               required: [is]
               properties:
                 is: { enum: [running, asks, halted, done, undone, stopped] }
-                why: { type: string, description: "The question, the reason, or the operator who has ended it" }
-            at: { type: integer, description: "The place of the present step, from 0" }
+                why: { type: string, description: "The question, the reason, or the operator who ended the run" }
+            at: { type: integer, description: "The index of the current step, starting at 0" }
             restores: { type: string, description: "The data that an operator has chosen: a time in UTC, `snapshot ID` or `newest`" }
-            ends_on: { type: string, description: "After `plan-stop`: the host on which the program of the step may still run" }
-            takes_time: { type: boolean, description: "Whether the plan waits for an answer that can have `at`. At a question, the answer must have it" }
+            ends_on: { type: string, description: "After `plan-stop`: the host on which the program of the step may still be running" }
+            takes_time: { type: boolean, description: "Whether the answer may include `at`. If the plan is asking a question, `at` is required" }
             steps:
               type: array
               items:
@@ -578,12 +578,12 @@ components:
       properties:
         number: { type: integer }
         is_message: { type: boolean, description: False for an incident }
-        began_ms: { type: integer, description: Since 1970 }
+        began_ms: { type: integer, description: Unix time in milliseconds }
         items: { type: array, items: { type: object, required: [event, what, more, is_over] } }
         acknowledged: { type: [array, "null"], description: Its first entry is the operator }
         deliveries:
           type: object
-          description: By the name of the channel
+          description: Keyed by channel name
           additionalProperties: { type: object, required: [count, has_failed, time_ms, answer] }
     Part:
       type: object
@@ -600,7 +600,7 @@ components:
             properties:
               snapshots: { type: array, items: { type: object, required: [id, time_ms] }, description: "For `at`, as `snapshot ID`" }
         incidents: { type: array, items: { type: object, required: [id, since, planned, headline] } }
-        orders: { type: array, items: { type: object, required: [order, about, to] }, description: The orders that make sense now }
+        orders: { type: array, items: { type: object, required: [order, about, to] }, description: The commands that apply in the current state }
     Host:
       allOf:
         - $ref: "#/components/schemas/Part"
@@ -637,17 +637,17 @@ components:
           type: string
           maxLength: 200
           description: >-
-            Only for `plan-run`, `plan-next` and `plan-again` of a plan that asks to which time it restores. A time that has passed, such as
+            Only for `plan-run`, `plan-next` and `plan-again` of a plan that asks for a point in time. A time in the past, such as
             `2026-12-24T15:30+01:00` or `10 min ago`, or `snapshot ID`, or `newest`. A time without an offset is in the server's time zone
         question:
           type: string
           pattern: "^[0-9]+[.][0-9]+[.][0-9]+$"
           description: >-
-            Only for `plan-next`, `plan-again`, `plan-undo` and `plan-stop`. The `question` of the plan that the command answers. If the plan no
-            longer waits there, the command is rejected
+            Only for `plan-next`, `plan-again`, `plan-undo` and `plan-stop`. The `question` of the plan that the command answers. If the plan is
+            no longer asking it, the command is rejected
         reason: { type: string, maxLength: 500, description: One line for the audit log }
         checked: { type: string, maxLength: 500, description: "Only for `confirm`: how you know that the host is off" }
-        even_if_on: { type: boolean, default: false, description: "Only for `confirm`: confirm even if a power device of the host reports `on`" }
+        even_if_on: { type: boolean, default: false, description: "Only for `confirm`: confirm even if a fence device of the host reports `on`" }
         signed: { type: string, description: The output of `palisade order make` }
     Order:
       type: object
@@ -667,11 +667,11 @@ components:
         state:
           type: string
           enum: [waiting, sent, accepted, rejected, expired, withdrawn, unknown]
-          description: "`waiting`: for a second operator. `unknown`: no answer came, so the command may have been carried out"
-        message: { type: string, description: The answer of the agent }
-        result: { enum: [open, done, failed], description: "Whether a reading has shown the effect of the command. `open` always ends" }
-        reading: { type: string, description: The last reading in words }
-        progress: { type: [object, "null"], required: [done_bytes, total_bytes], description: Of a migration or a backup }
+          description: "`waiting`: for a second operator. `unknown`: no response arrived, so the command may have been carried out"
+        message: { type: string, description: The agent's response }
+        result: { enum: [open, done, failed], description: "Whether the command has been seen to take effect. `open` always becomes `done` or `failed`" }
+        reading: { type: string, description: A description of the last observed effect }
+        progress: { type: [object, "null"], required: [done_bytes, total_bytes], description: The progress of a migration or a backup }
         steps:
           type: array
           items:

@@ -82,8 +82,8 @@ const acts = {
     for (const tab of [page, withoutScript]) {
       assert.equal(await tab.title(), "DOWN: db · lab");
       assert.match(await tab.textContent(".verdict"), /^db is down for \d+ s.*Why.*c is lost.*You can/s);
-      assert.match(await tab.textContent(".phases"), /^Detected after .*Quorum holds 2 of 3.*Power off c.*Start db.*c rejoins/);
-      assert.match(await tab.textContent(card("c")), /db.*down, perhaps still here/);
+      assert.match(await tab.textContent(".phases"), /^Detected after .*Has quorum 2 of 3.*Power off c.*Start db.*c rejoins/);
+      assert.match(await tab.textContent(card("c")), /db.*may still be running/);
     }
   },
 
@@ -203,8 +203,8 @@ const acts = {
     fs.writeFileSync("/srv/carl", shell("palisade web token carl --role drill"));
     const tab = await loggedIn("carl");
     await enter(tab, "th a:text-is('db')");
-    await shows(tab, ".offers", /^Drill its crash$/);
-    await choose(tab, "db", "Drill its crash");
+    await shows(tab, ".offers", /^Drill a crash$/);
+    await choose(tab, "db", "Drill a crash");
     await give(tab, "audit");
     await enter(tab, "nav a:text('Drills')");
     await enter(tab, "a:text('Drill 1')");
@@ -231,18 +231,18 @@ const acts = {
     await choose(page, "", "Disarm fencing");
     await page.fill("#length", "2 Stunden");
     await enter(page, "#reason", "new switch");
-    await shows(page, "[role=alert]", "2 Stunden is not a valid length");
+    await shows(page, "[role=alert]", "2 Stunden is not a valid duration");
     await page.fill("#length", "2h");
     await enter(page, "#reason");
-    await shows(page, "[role=status]", "waits for a second operator");
+    await shows(page, "[role=status]", "waiting for a second operator");
     assert.deepEqual(await page.locator("main button").allTextContents(), ["Withdraw"]);
     assert.equal(agent("/v1/status").disarmed_ms, null);
   },
 
   async "approves-after-a-restart"() {
     const bert = await loggedIn("a-bert", {}, read("/srv/a-address"));
-    await enter(bert, "section:has(h2:text('Open actions')) a");
-    await shows(bert, "main", /new switch.*What is lost.*lost hosts are not fenced/s);
+    await enter(bert, "section:has(h2:text('Pending actions')) a");
+    await shows(bert, "main", /new switch.*Protection you lose.*lost hosts are not fenced/s);
     await inspect(bert);
     // As if bert had read other consequences.
     await bert.evaluate(() => {
@@ -258,7 +258,7 @@ const acts = {
     await enter(bert, `a[href$='${id}']`);
     await enter(bert, "button:text('Withdraw')");
     await page.goto(`${address}orders/${id}`);
-    await shows(page, "dd", "bert has withdrawn the action");
+    await shows(page, "dd", "bert withdrew the action");
     assert.equal(api("bert", `orders/${id}/approvals`, undefined, "POST").status, 409);
     await bert.context().close();
     await withoutScript.context().close();
@@ -273,7 +273,7 @@ const acts = {
     await choose(page, "c", "Drain");
     await shows(page, "li", /^workload db/);
     await give(page, "");
-    await enter(page, "a:text('To the host')");
+    await enter(page, "a:text('Go to the host')");
     await shows(page, ".verdict", "Host c is drained");
     await shows(page, "section:has(h2:text('Incidents'))", "c was fenced");
     await inspect(page);
@@ -371,7 +371,7 @@ const acts = {
   async "sees-ten-thousand"() {
     const stop = await fakeFleet(10000, (cluster) => (cluster === "site-9999" ? { quorate: false } : {}));
     try {
-      await shows(page, ".verdict", /^DOWN: 1 of 10001 clusters1 down, (1 with alarms, 9999|10000) well/);
+      await shows(page, ".verdict", /^DOWN: 1 of 10001 clusters1 down, (1 with alarms, 9999|10000) healthy/);
       assert.equal(await page.textContent(".fleet a"), "site-9999");
       await timed(page, "10,000 clusters", "");
       await enter(page, ".fleet a");
@@ -388,7 +388,7 @@ const acts = {
     const alarms = ["fence device bmc-b does not work: no answer"];
     const stop = await fakeFleet(999, (cluster) => (["site-017", "site-640"].includes(cluster) ? { alarms } : {}));
     try {
-      await shows(page, ".verdict", /Alarms in (2 of 1000 clusters2 with alarms, 998|3 of 1000 clusters3 with alarms, 997) well/);
+      await shows(page, ".verdict", /Alarms in (2 of 1000 clusters2 with alarms, 998|3 of 1000 clusters3 with alarms, 997) healthy/);
       await inspect(page, "fleet");
       await timed(page, "1,000 clusters", "");
       await timed(page, "a filter of 1,000 clusters", "?name=site-64");
@@ -398,7 +398,7 @@ const acts = {
     }
     await tabTo(page, "#name");
     await page.keyboard.type("LAB");
-    await shows(page, ".verdict", /(1 of 1 clusters|well1 well)/);
+    await shows(page, ".verdict", /(1 of 1 clusters|well1 healthy)/);
     await enter(page, "main a");
     await shows(page, `${card("c")} .runs`, "db");
   },

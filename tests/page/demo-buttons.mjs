@@ -64,7 +64,7 @@ async function goesHome() {
 const acts = {
   async "drills the crash of each workload"() {
     for (const workload of ["web", "shop"]) {
-      await press(`workloads/${workload}`, "Drill its crash");
+      await press(`workloads/${workload}`, "Drill a crash");
       await answers();
     }
     await type("palisade drill workload web --yes");
@@ -108,7 +108,7 @@ const acts = {
   },
 
   async "drains a host, and maintains it"() {
-    for (const [begin, end] of [["Drain", "Undrain"], ["Begin maintenance", "End maintenance"]]) {
+    for (const [begin, end] of [["Drain", "Undrain"], ["Start maintenance", "End maintenance"]]) {
       await press("hosts/a", begin);
       assert.notEqual(await hostOf("web"), "a");
       await press("hosts/a", end);
@@ -127,12 +127,12 @@ const acts = {
   },
 
   async "drills a host"() {
-    await press("hosts/a", "Drill its loss");
+    await press("hosts/a", "Drill a host failure");
     await goesHome();
   },
 
   async "ends a drill"() {
-    await open("hosts/b", "Drill its loss");
+    await open("hosts/b", "Drill a host failure");
     await page.locator("#result").waitFor();
     await press(ACTIONS, "End the drill");
     await answers();

@@ -114,7 +114,7 @@ const acts = {
     await type("power-off b");
     await shows(page, ".phases .done", "Start web and shop");
     await isServedBy("a");
-    assert.equal(await page.locator("tr", { hasText: /lost its quorum.* to / }).count(), 0);
+    assert.equal(await page.locator("tr", { hasText: /lost quorum.* to / }).count(), 0);
   },
 
   async "pulls a cable for too long"() {

@@ -13,11 +13,11 @@ export const overview = {
     fs.writeFileSync("/srv/root", shell("palisade web token root --role admin"));
     page = await loggedIn("root", { timezoneId: "Asia/Seoul" });
     await page.goto(`${address}hosts/b`);
-    await shows(page, "main", /CPU\d+ %Memory[\d.]+ of [\d.]+ GiB.*Disk \/\d+ % full.*Version\d.*bmc-b answers.*Health.*Power.*not checked.*Services.*palisade-agent: running/s);
+    await shows(page, "main", /CPU\d+ %Memory[\d.]+ of [\d.]+ GiB.*Disk \/\d+ % full.*Version\d.*bmc-b OK.*Health.*Power.*not checked.*Services.*palisade-agent: running/s);
     const [utc, local] = await page.$eval(".top time", ({ dateTime, textContent }) => [dateTime, textContent]);
     assert.equal(local, `${new Date(Date.parse(utc) + 9 * 3600000).toISOString().slice(11, 19)} GMT+9`);
     await page.goto(`${address}workloads/db`);
-    await shows(page, "main", /This service.*fails over to a.*No host reports a backup/s);
+    await shows(page, "main", /This service.*fails over to a.*No backups are set up/s);
     await page.goto(`${address}orders/new?order=plan-run+power-down&at=`);
     await enter(page, "#at", "2024-01-02 9:00");
     await shows(page, "h1 time[datetime='2024-01-02T00:00:00Z']", "2024-01-02 09:00:00 GMT+9");
@@ -31,7 +31,7 @@ export const overview = {
 
   async "reads-a-stale-forecast"() {
     await page.goto(`${address}hosts/b`);
-    await enter(page, "a:text('Begin maintenance')");
+    await enter(page, "a:text('Start maintenance')");
     await shows(page, "li", /^workload db.* a/);
     shell("palisade host drain a --reason colleague --yes");
     await enter(page, "#reason", "new disks");
@@ -73,7 +73,7 @@ export const overview = {
     const { y, height } = await page.locator(`.verdict ${CONFIRM}`).boundingBox();
     assert.ok(y + height < 660, "the button is not on the first screen of a phone");
     await shows(page, card("a"), /db.*can start here/);
-    assert.doesNotMatch(await page.textContent(card("b")), /answers/);
+    assert.doesNotMatch(await page.textContent(card("b")), /bmc-b OK/);
     assert.doesNotMatch(await page.textContent("#hosts"), /degraded/);
     const { began, steps } = api("viewer", "incidents").incidents.find(({ host }) => host === "b");
     const { n, by, at_ms } = steps.find((step) => step.n && step.at_ms >= 0);

@@ -20,7 +20,7 @@ export const work = {
     await order("files", "Test the restore of files", "monthly check");
     await order("shop", "Move to b", "new memory for a");
     await order("shop", "Fail back shop to a", "a is back");
-    await choose(page, "c", "Begin maintenance");
+    await choose(page, "c", "Start maintenance");
     await inspect(page, "order");
     await give(page, "new disks");
   },
@@ -37,8 +37,8 @@ export const work = {
   },
 
   async "drills-a-host"() {
-    await order("c", "Drill its loss", "quarterly drill");
-    await enter(page, "a:text('To the drills')");
+    await order("c", "Drill a host failure", "quarterly drill");
+    await enter(page, "a:text('Go to the drills')");
     await enter(page, "a:text('Drill 1')");
     await shows(page, "[role=status]", "passed");
     await inspect(page, "drill");
@@ -63,7 +63,7 @@ export const work = {
   async "sees-the-history"() {
     await page.goto(`${address}workloads/intranet`);
     await shows(page, "table[aria-label=Outages]", /host c was lost.*a drill of host c/s);
-    await shows(page, "h1", "runs on");
+    await shows(page, "h1", "is running on");
     await inspect(page, "workload");
     assert.equal(api("viewer", "workloads/intranet").availability.days_30.outages, 1);
   },

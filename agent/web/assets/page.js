@@ -108,14 +108,14 @@ function checkConnection() {
     lastVerdict = document.title;
     document.title = "Unknown";
     for (const value of document.querySelectorAll(".value")) value.prepend(createElement("span", "s gone", "unknown"), " was ");
-    document.querySelector(".beat p").textContent = "No update. All that this page shows is unknown now.";
+    document.querySelector(".beat p").textContent = "Connection lost. This page may be out of date.";
   }
   const age = silentMs < 120000 ? `${Math.floor(silentMs / 1000)} s` : `${Math.floor(silentMs / 60000)} min`;
   if (verdict) {
     const heading = createElement("h1", "", "Unknown ");
     heading.append(createElement("small", "", `for ${age}`));
     verdict.className = "verdict gone";
-    verdict.replaceChildren(heading, createElement("p", "", `This page gets no answer from its server. It said last: ${lastVerdict}`));
+    verdict.replaceChildren(heading, createElement("p", "", `The web server is not responding. Last known state: ${lastVerdict}`));
   }
 }
 

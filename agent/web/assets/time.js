@@ -19,7 +19,7 @@ localise(document);
 addEventListener("load", () => document.querySelector("html:not(.live) .beat") && setTimeout(() => location.reload(), 10000));
 const timeInput = document.querySelector("#at");
 if (timeInput) {
-  document.querySelector("#zone").textContent = `A date and a time without a zone are in yours, ${zoneFormat.resolvedOptions().timeZone}. `;
+  document.querySelector("#zone").textContent = `A date and time without a zone are taken as your local time (${zoneFormat.resolvedOptions().timeZone}). `;
   timeInput.form.addEventListener("formdata", ({ formData }) => {
     const [, day, hour, rest] = timeInput.value.trim().match(/^(\d{4}-\d\d-\d\d)[ Tt]+(\d\d?)((?::\d\d){1,2}(?:\.\d+)?)$/) ?? [];
     const offsetMinutes = -new Date(`${day}T${hour?.padStart(2, "0")}${rest}`).getTimezoneOffset();

@@ -59,14 +59,14 @@ impl AuthenticatedUser {
             return Ok(());
         }
         let requirement = if kind.is_drill() {
-            "drills need the role drill or operate"
+            "drills require the role drill or operate"
         } else if kind == OrderKind::Confirm {
             "only the role admin may confirm that a host is off"
         } else {
-            "actions need the role operate"
+            "actions require the role operate"
         };
         Err(RequestErrorKind::WrongRole
-            .with_detail(format!("the token of {name} has the role {role}, and {requirement}")))
+            .with_detail(format!("the token of {name} has the role {role}, but {requirement}")))
     }
 }
 
@@ -130,8 +130,10 @@ impl Authenticator {
         };
         let failure_count = self.record_failure(client, now);
         if failure_count.is_some_and(|count| count > MAX_AUTH_FAILURES) {
-            return Err(RequestErrorKind::TooManyLogins
-                .with_detail(format!("{}. This address has sent many wrong tokens", error.detail)));
+            return Err(RequestErrorKind::TooManyLogins.with_detail(format!(
+                "{}. Too many invalid tokens have come from this address",
+                error.detail
+            )));
         }
         Err(error)
     }
@@ -167,7 +169,7 @@ impl Authenticator {
         now: SystemTime,
     ) -> Result<AuthenticatedUser, RequestError> {
         let Some(token) = self.sessions.token(cookie, now) else {
-            return Err(RequestErrorKind::Expired.with_detail("the session has ended"));
+            return Err(RequestErrorKind::Expired.with_detail("your session has expired. Log in again"));
         };
         Ok(AuthenticatedUser { session_cookie: cookie.to_owned(), ..self.look_up_token(&token)? })
     }
@@ -193,7 +195,7 @@ impl Authenticator {
         }
         self.loaded_version = version;
         self.tokens = TokenStore::read(&self.token_file).unwrap_or_else(|error| {
-            tracing::error!("no token is accepted: {error}");
+            tracing::error!("cannot read the tokens, so all logins will fail: {error}");
             TokenStore::default()
         });
     }

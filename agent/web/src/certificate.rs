@@ -50,7 +50,7 @@ impl TlsIdentity {
     /// A name is not valid.
     pub fn self_signed(names: &[String]) -> Result<Self, String> {
         let describe_error =
-            |error: rcgen::Error| format!("cannot make a certificate for {}: {error}", names.join(", "));
+            |error: rcgen::Error| format!("cannot create a certificate for {}: {error}", names.join(", "));
         let mut parameters = CertificateParams::new(names).map_err(describe_error)?;
         // Anyone who connects can read the certificate, so it does not reveal the cluster's name. The common
         // name includes the first host name, so that a client that trusts several of our certificates can
@@ -99,7 +99,7 @@ impl TlsIdentity {
                 && expires_at < SystemTime::now()
             {
                 return Err(format!(
-                    "the certificate has expired at {}",
+                    "the certificate expired at {}",
                     humantime::format_rfc3339_seconds(expires_at)
                 ));
             }
@@ -193,7 +193,7 @@ pub fn fingerprint(pem: &[u8]) -> Option<String> {
 
 /// Loads the TLS configuration from [`CERTIFICATE_PATH`] and [`KEY_PATH`].
 pub(crate) fn load() -> Result<Arc<ServerConfig>, String> {
-    let hint = "To make another certificate, run `palisade web --new-certificate`";
+    let hint = "To create a new certificate, run `palisade web --new-certificate`";
     let certificate = std::fs::read(Path::new(CERTIFICATE_PATH))
         .map_err(|error| format!("{CERTIFICATE_PATH}: {error}. {hint}"))?;
     let key = secret::load(&SecretRef::File(PathBuf::from(KEY_PATH))).map_err(|error| error.to_string())?;

@@ -68,10 +68,10 @@ impl ClusterStore {
         let entry = match name {
             Some(name) => self.by_name.get_key_value(name).ok_or_else(|| {
                 RequestErrorKind::NotFound
-                    .with_detail(format!("no host has reported a cluster with the name `{name}`"))
+                    .with_detail(format!("no host has reported a cluster named `{name}`"))
             }),
             None if self.by_name.len() > 1 => Err(RequestErrorKind::NotValid
-                .with_detail("there are several clusters. Add ?cluster=NAME to the address")),
+                .with_detail("this server monitors several clusters. Add ?cluster=NAME to the URL")),
             None => self.by_name.first_key_value().ok_or_else(|| {
                 RequestErrorKind::Unavailable
                     .with_detail(self.source_error.as_deref().unwrap_or("no host has reported yet"))

@@ -198,7 +198,7 @@ impl<'a> ClusterView<'a> {
             .min_by_key(|incident| (incident.id != id, start_time_shift(incident)))
             .ok_or_else(|| {
                 RequestErrorKind::NotFound
-                    .with_detail("this server does not know this incident. Run `palisade why` on a host")
+                    .with_detail("this server has no record of this incident. Run `palisade why` on a host")
             })
     }
 }

@@ -90,7 +90,9 @@ impl App {
 fn random_id() -> Result<String, RequestError> {
     let mut bytes = [0; 16];
     let filled = SystemRandom::new().fill(&mut bytes);
-    filled.map_err(|_| RequestErrorKind::Unavailable.with_detail("the kernel gives no random numbers"))?;
+    filled.map_err(|_| {
+        RequestErrorKind::Unavailable.with_detail("cannot get random numbers from the kernel")
+    })?;
     Ok(hex::encode(bytes))
 }
 
@@ -106,7 +108,7 @@ pub fn main() -> ExitCode {
     let options: Vec<_> = std::env::args_os().skip(1).collect();
     if !options.is_empty() && options != [CHECK_OPTION] {
         eprintln!(
-            "palisade-web: the only option is {CHECK_OPTION}. To set the web UI up, run `palisade web`"
+            "palisade-web: the only option is {CHECK_OPTION}. To set up the web UI, run `palisade web`"
         );
         return ExitCode::from(2);
     }
@@ -142,7 +144,7 @@ async fn serve() -> Result<ExitCode, String> {
         () = orders::track_orders(&app) => {}
         () = server::serve(listener, tls, Arc::clone(&app)) => {}
     }
-    Err("the server has ended unexpectedly".to_owned())
+    Err("the server stopped unexpectedly".to_owned())
 }
 
 /// Checks that the server could start: reads the same files as the same user, and logs in to the broker.
@@ -180,7 +182,7 @@ pub fn load_settings() -> Result<Option<WebSettings>, String> {
 pub fn service_user() -> Result<User, String> {
     User::from_name(USER).ok().flatten().ok_or_else(|| {
         format!(
-            "the user {USER} does not exist. The packages of Palisade create it. Without a package, run `useradd --system --user-group --groups palisade {USER}`"
+            "the user {USER} does not exist. The Palisade packages create it. If you installed Palisade without a package, run `useradd --system --user-group --groups palisade {USER}`"
         )
     })
 }
@@ -195,7 +197,7 @@ fn drop_privileges() -> Result<(), String> {
         unistd::initgroups(&name, user.gid)
             .and_then(|()| unistd::setgid(user.gid))
             .and_then(|()| unistd::setuid(user.uid))
-            .map_err(|error| format!("cannot become the user {USER}: {error}"))?;
+            .map_err(|error| format!("cannot switch to the user {USER}: {error}"))?;
     }
     // This must come last, because changing the user resets the process's dumpable flag.
     palisade_os::disable_core_dumps();

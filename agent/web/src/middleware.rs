@@ -43,7 +43,7 @@ const COMMON_RESPONSE_HEADERS: [(&str, &str); 6] = [
 pub(crate) fn routes(app: &Arc<App>) -> Router {
     page::routes()
         .merge(api::routes())
-        .fallback(async || RequestErrorKind::NotFound.with_detail("there is nothing at this address"))
+        .fallback(async || RequestErrorKind::NotFound.with_detail("there is nothing at this URL"))
         .layer(middleware::from_fn_with_state(Arc::clone(app), handle_request))
         .with_state(Arc::clone(app))
 }
@@ -99,7 +99,7 @@ async fn validate_request(
     } else {
         let is_read_only = [Method::GET, Method::HEAD].contains(&head.method);
         if !is_read_only && !is_same_origin(&head.headers) {
-            return Err(RequestErrorKind::CrossSite.with_detail("this form was not sent from this page"));
+            return Err(RequestErrorKind::CrossSite.with_detail("the form was submitted from another site"));
         }
         if !page::PUBLIC_PATHS.contains(&head.uri.path()) {
             head.extensions.insert(authenticate_cookie(app, &head.headers)?);
@@ -107,7 +107,8 @@ async fn validate_request(
     }
 
     let too_large = || {
-        RequestErrorKind::TooLarge.with_detail(format!("a request may have at most {MAX_BODY_BYTES} bytes"))
+        RequestErrorKind::TooLarge
+            .with_detail(format!("the request body is larger than {MAX_BODY_BYTES} bytes"))
     };
     let content_length =
         header_str(&head.headers, "content-length").and_then(|length| length.parse::<usize>().ok());
@@ -147,8 +148,7 @@ fn authenticate_cookie(app: &App, headers: &HeaderMap) -> Result<AuthenticatedUs
     let cookie = cookies
         .filter_map(|cookie| std::str::from_utf8(cookie).ok()?.trim().strip_prefix(name)?.strip_prefix('='))
         .next();
-    let cookie =
-        cookie.ok_or_else(|| RequestErrorKind::NoToken.with_detail("the browser has not logged in"))?;
+    let cookie = cookie.ok_or_else(|| RequestErrorKind::NoToken.with_detail("you are not logged in"))?;
     authenticator.authenticate_session(cookie, SystemTime::now())
 }
 
@@ -172,7 +172,7 @@ async fn extract_error(mut response: Response) -> RequestError {
         return error;
     }
     if response.status() == StatusCode::METHOD_NOT_ALLOWED {
-        return RequestErrorKind::WrongMethod.with_detail("this address does not accept this method");
+        return RequestErrorKind::WrongMethod.with_detail("this URL does not support this HTTP method");
     }
     let body = to_bytes(response.into_body(), MAX_BODY_BYTES).await.unwrap_or_default();
     RequestErrorKind::NotValid.with_detail(String::from_utf8_lossy(&body))

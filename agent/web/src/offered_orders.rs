@@ -18,25 +18,28 @@ pub(crate) const MIN_SILENCE_TO_CONFIRM_MS: u64 = 1000;
 /// The maximum number of failbacks (moves of a workload back to its home host) that one page offers.
 pub(crate) const MAX_FAILBACKS: usize = 4;
 /// The CLI commands that have an equivalent order, each with a button label. `{}` stands for the subject.
-const COMMAND_BUTTONS: [(&str, OrderKind, &str); 19] = [
+const COMMAND_BUTTONS: [(&str, OrderKind, &str); 22] = [
     ("fence", OrderKind::Fence, "Fence {}"),
     ("unfence", OrderKind::Unfence, "Unfence {}"),
     ("host drain", OrderKind::Drain, "Drain {}"),
     ("host undrain", OrderKind::Undrain, "Undrain {}"),
-    ("maintenance on", OrderKind::MaintenanceOn, "Begin maintenance of {}"),
+    ("maintenance on", OrderKind::MaintenanceOn, "Start maintenance of {}"),
     ("maintenance off", OrderKind::MaintenanceOff, "End maintenance of {}"),
     ("arm", OrderKind::Arm, "Arm fencing"),
     ("workload start", OrderKind::Start, "Start {}"),
     ("workload stop", OrderKind::Stop, "Stop {}"),
     ("workload move", OrderKind::Move, "Move {}"),
+    ("switchover", OrderKind::Move, "Move {}"),
+    ("failover", OrderKind::Move, "Move {}"),
     ("workload manage", OrderKind::Manage, "Manage {} again"),
-    ("site away", OrderKind::SiteAway, "Move away from site {}"),
+    ("site away", OrderKind::SiteAway, "Move workloads off site {}"),
     ("site back", OrderKind::SiteBack, "Let site {} run workloads"),
     ("notify ack", OrderKind::Acknowledge, "Acknowledge"),
     ("notify unmute", OrderKind::Unmute, "Unmute notifications"),
     ("drill stop", OrderKind::DrillStop, "End the drill"),
     ("plan stop", OrderKind::PlanStop, "End plan {}"),
     ("backup run", OrderKind::BackUp, "Back up {} now"),
+    ("backup test", OrderKind::Prove, "Test the restore of {}"),
     ("backup prove", OrderKind::Prove, "Test the restore of {}"),
 ];
 
@@ -79,7 +82,7 @@ pub(crate) fn for_host(view: &ClusterView<'_>, host: &HostStatus) -> Vec<Offered
     if is_in_maintenance {
         offer(OrderKind::MaintenanceOff, "End maintenance");
     } else {
-        offer(OrderKind::MaintenanceOn, "Begin maintenance");
+        offer(OrderKind::MaintenanceOn, "Start maintenance");
         if !is_member {
             offer(OrderKind::Unfence, "Unfence");
         }
@@ -89,11 +92,11 @@ pub(crate) fn for_host(view: &ClusterView<'_>, host: &HostStatus) -> Vec<Offered
         }
     }
     if is_member {
-        offer(OrderKind::DrillHost, "Drill its loss");
+        offer(OrderKind::DrillHost, "Drill a host failure");
         // This drill (a deliberately injected fault) cuts a heartbeat link. Cutting a host's only link would
         // get the host fenced.
         if !has_single_link {
-            offer(OrderKind::DrillLink, "Drill its links");
+            offer(OrderKind::DrillLink, "Drill a link failure");
         }
     }
     offers
@@ -201,7 +204,7 @@ pub(crate) fn for_workload(view: &ClusterView<'_>, workload: &WorkloadStatus) ->
         if can_be_unmanaged(view, workload) {
             offers.push(OfferedOrder::new(OrderKind::Unmanage, name, "Unmanage"));
         }
-        offers.push(OfferedOrder::new(OrderKind::DrillWorkload, name, "Drill its crash"));
+        offers.push(OfferedOrder::new(OrderKind::DrillWorkload, name, "Drill a crash"));
     }
     offers
 }
@@ -270,12 +273,12 @@ pub(crate) fn for_cluster(status: &Status) -> Vec<OfferedOrder> {
 
     for site in status.sites.iter().map(|site| &site.name) {
         let mut offer = |kind, label| offers.push(OfferedOrder::new(kind, site, label));
-        offer(OrderKind::SiteAway, format!("Move away from site {site}"));
+        offer(OrderKind::SiteAway, format!("Move workloads off site {site}"));
         if status.hosts_at(site).any(|host| host.drained) {
             offer(OrderKind::SiteBack, format!("Let site {site} run workloads"));
         }
-        offer(OrderKind::DrillSite, format!("Drill a failover from site {site}"));
-        offer(OrderKind::DrillSiteCut, format!("Drill the loss of the link to site {site}"));
+        offer(OrderKind::DrillSite, format!("Drill a switchover from site {site}"));
+        offer(OrderKind::DrillSiteCut, format!("Drill a link failure to site {site}"));
     }
     offers
 }
@@ -286,8 +289,10 @@ mod tests {
     fn only_commands_with_an_equivalent_order_get_a_button() {
         for (command, expected) in [
             ("palisade host undrain b", Some("Undrain b")),
-            ("palisade maintenance on b --for 1h --reason TEXT", Some("Begin maintenance of b")),
+            ("palisade maintenance on b --for 1h --reason TEXT", Some("Start maintenance of b")),
             ("palisade arm --reason TEXT", Some("Arm fencing")),
+            ("palisade backup test db", Some("Test the restore of db")),
+            ("palisade switchover db", Some("Move db")),
             ("palisade workload start db --reason TEXT --accept-loss", None),
             ("palisade backup run db --init", None),
             ("palisade fence HOST", None),

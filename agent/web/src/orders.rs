@@ -34,6 +34,15 @@ pub(crate) use tracking::{follow_up_records, track_orders};
 const MAX_ORDERS: usize = 200;
 /// A host that has received an order answers within this time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+/// Descriptions for the orders whose text in the audit log would be unclear on a button. `{}` stands for the
+/// subject.
+const BUTTON_TEMPLATES: [(OrderKind, &str); 5] = [
+    (OrderKind::Prove, "test the restore of {}"),
+    (OrderKind::MaintenanceOn, "start maintenance of {}"),
+    (OrderKind::MaintenanceOff, "end maintenance of {}"),
+    (OrderKind::Disarm, "disarm fencing"),
+    (OrderKind::Arm, "arm fencing"),
+];
 
 /// How far an order has got on its way to being accepted by an agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,11 +139,11 @@ impl OrderStore {
             if order.stage == OrderStage::AwaitingApproval
                 && order.created_at.elapsed().is_ok_and(|age| age > VALIDITY_MAX)
             {
-                order.set_stage(OrderStage::Expired, "no second operator has approved the action in time");
+                order.set_stage(OrderStage::Expired, "no second operator approved the action in time");
             } else if order.stage == OrderStage::Sent && order.age() > ANSWER_TIMEOUT {
                 order.set_stage(
                     OrderStage::Unknown,
-                    "the host has not answered. It may be down, or its cluster.toml may have no [orders]",
+                    "the host did not respond. It may be down, or its cluster.toml may have no [orders] section",
                 );
             }
         }
@@ -144,7 +153,7 @@ impl OrderStore {
     pub(crate) fn find(&mut self, id: &str) -> Result<&mut TrackedOrder, RequestError> {
         self.iter_mut().find(|order| order.id == id).ok_or_else(|| {
             RequestErrorKind::NotFound.with_detail(
-                "this server does not know this action. `palisade why` on a host shows all actions",
+                "this server has no record of this action. To see all actions, run `palisade why` on a host",
             )
         })
     }
@@ -211,13 +220,14 @@ impl OrderStore {
         });
         if let Some(duplicate) = duplicate {
             return Err(RequestErrorKind::Replayed
-                .with_detail(format!("this action was sent before, and has the id {}", duplicate.id)));
+                .with_detail(format!("this action was already submitted, with the id {}", duplicate.id)));
         }
         if self.orders.len() >= MAX_ORDERS {
             let evicted = self.orders.pop_back_if(|oldest| oldest.age() > VALIDITY_MAX);
             if evicted.is_none() {
-                return Err(RequestErrorKind::TooManyOrders
-                    .with_detail("too many actions. Wait, or use the command line of a host"));
+                return Err(RequestErrorKind::TooManyOrders.with_detail(
+                    "too many recent actions. Wait a few minutes, or use the command line on a host",
+                ));
             }
         }
         self.orders.push_front(order);
@@ -258,7 +268,7 @@ impl TrackedOrder {
         self.agent_answer = message.into();
         if [OrderStage::Rejected, OrderStage::Expired, OrderStage::Withdrawn].contains(&stage) {
             self.outcome = OrderOutcome::Failed;
-            self.effect_description = "nothing was done".to_owned();
+            self.effect_description = "nothing was changed".to_owned();
             self.ended_at = Some(SystemTime::now());
             self.follow_up_records = Some(Vec::new());
         }
@@ -275,13 +285,14 @@ impl TrackedOrder {
             HeldOrderState::Waiting | HeldOrderState::Approved if !is_awaiting_approval => return,
             HeldOrderState::Waiting => {
                 self.sent_at = self.sent_at.max(queried_at);
-                self.agent_answer = format!("`{}` needs two operators", self.order.kind.name);
+                self.agent_answer =
+                    format!("`{}` must be approved by a second operator", self.order.kind.name);
             }
             HeldOrderState::Approved => self.set_stage(OrderStage::Sent, ""),
             HeldOrderState::Accepted(message) => self.set_stage(OrderStage::Accepted, message),
             HeldOrderState::Rejected(message) => self.set_stage(OrderStage::Rejected, message),
             HeldOrderState::Withdrawn(operator) => {
-                self.set_stage(OrderStage::Withdrawn, format!("{operator} has withdrawn the action"))
+                self.set_stage(OrderStage::Withdrawn, format!("{operator} withdrew the action"))
             }
         }
         self.ordered_by = held.given_by;
@@ -300,12 +311,8 @@ pub(crate) fn describe_order(order: &UnresolvedOrder) -> String {
     {
         return format!("restore {backup} with {}", point.describe());
     }
-    let template = if order.kind == OrderKind::Confirm {
-        "confirm that {} is off"
-    } else if order.kind == OrderKind::Prove {
-        "test the restore of {}"
-    } else {
-        return order.describe();
-    };
-    template.replace("{}", &order.subject)
+    match BUTTON_TEMPLATES.iter().find(|(kind, _)| *kind == order.kind) {
+        Some((_, template)) => template.replace("{}", &order.subject),
+        None => order.describe(),
+    }
 }

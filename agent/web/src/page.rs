@@ -181,8 +181,8 @@ impl PageRequest {
             }
             span.quiet {
                 @if let Some(report) = view.deciding_report {
-                    @if !view.is_fresh() { "last seen by host " (report.host) }
-                    @else { "seen by host " (report.host) @if !report.is_quorate { ", which has no quorum" } }
+                    @if !view.is_fresh() { "last report from host " (report.host) }
+                    @else { "reported by host " (report.host) @if !report.is_quorate { ", which has no quorum" } }
                     " · " (time_of_day_ago(report.age_ms(view.now)))
                 }
             }
@@ -240,16 +240,16 @@ impl PageRequest {
 
     fn body(&self, page: &Page, refresh: Refresh) -> Html {
         html! {
-            header.top { a.skip href="#main" { "Skip to the content" } (page.header) }
+            header.top { a.skip href="#main" { "Skip to content" } (page.header) }
             main #main { (page.main) }
             footer.foot {
                 form method="post" action=(self.address.link_to("/logout")) {
-                    "Logged in as " (self.user.name) ", with the role " (self.user.role) "." button { "Log out" }
+                    "Logged in as " (self.user.name) " (role: " (self.user.role) ")" button { "Log out" }
                 }
             }
             // The stylesheet hides this notice until the page stops receiving updates.
             @if refresh == Refresh::Live {
-                div.beat role="alert" { p { "No update for 30 s. All that this page shows is unknown now." } }
+                div.beat role="alert" { p { "No update for 30 s. This page may be out of date." } }
             }
         }
     }
@@ -305,7 +305,7 @@ pub(crate) fn error_page(error: &RequestError, address: &PageAddress) -> Respons
     }
     let title = kind.status().canonical_reason().unwrap_or("Refused");
     let body = html! {
-        header.top { a href=(address.link_to("/")) { "To the start page" } }
+        header.top { a href=(address.link_to("/")) { "Back to the overview" } }
         main { section.verdict { h1 { (title) } p { (prose_with_commands(detail)) } } }
     };
     document(address, title, &body, Refresh::Never)

@@ -26,7 +26,7 @@ pub fn render_drills(cluster: &str, drills: &[&Drill], generated_at: &str) -> St
 #[must_use]
 pub fn render_plan(cluster: &str, plan: &PrintablePlan, generated_at: &str) -> String {
     let introduction = html! {
-        p { "While the cluster works, this command does all steps: " code { "palisade plan run " (plan.name) } }
+        p { "If the cluster is working, this command runs all steps: " code { "palisade plan run " (plan.name) } }
     };
     document(
         &format!("Plan {} of {cluster}", plan.name),
@@ -45,7 +45,7 @@ fn document(title: &str, generated_at: &str, main: &Html) -> String {
                 title { (title) }
                 style { (Html::from_already_escaped_const(include_str!("../assets/page.css"))) }
             }
-            body { header.top { strong { (title) } span.quiet { "made at " (generated_at) } } main { (main) } }
+            body { header.top { strong { (title) } span.quiet { "generated at " (generated_at) } } main { (main) } }
         }
     };
     markup.into_string()

@@ -40,7 +40,7 @@ pub(crate) fn rate_host(host: &HostStatus) -> Rating {
         HostState::Dead if host.has_left => rating(HealthState::Planned, "stopped"),
         HostState::Dead if host.is_rebooting => rating(HealthState::Alarm, "rebooting"),
         HostState::Dead => rating(HealthState::Alarm, "confirmed off"),
-        HostState::Away => rating(HealthState::Alarm, "away"),
+        HostState::Away => rating(HealthState::Alarm, "offline"),
         HostState::Isolated => rating(HealthState::Down, "isolated"),
         HostState::Suspect if host.is_heard() => rating(HealthState::Down, "running, but not connected"),
         HostState::Suspect | HostState::Fencing if host.fence_delay_remaining_ms.is_some() => {
@@ -119,10 +119,10 @@ impl ClusterView<'_> {
         if path.error.is_some() {
             let state =
                 if host.state == HostState::Maintenance { HealthState::Planned } else { HealthState::Alarm };
-            return rating(state, "fails");
+            return rating(state, "failing");
         }
         if is_unreachable(host) && self.alarm_message(AlarmCode::FenceFailed, &host.name).is_some() {
-            return rating(HealthState::Alarm, "has not confirmed");
+            return rating(HealthState::Alarm, "could not fence");
         }
         let Some(verified_ago_ms) = path.verified_ago_ms else {
             return rating(HealthState::Unknown, "not tested");
@@ -134,7 +134,7 @@ impl ClusterView<'_> {
         if is_unreachable(host) || test_predates_silence {
             rating(HealthState::Unknown, "unknown")
         } else {
-            rating(HealthState::Healthy, "answers")
+            rating(HealthState::Healthy, "OK")
         }
     }
 
@@ -153,7 +153,7 @@ impl ClusterView<'_> {
             .into_iter()
             .map(|(rating, path)| format!("{}: {}", path.device, path.error.as_ref().unwrap_or(&rating.text)))
             .collect();
-        Some(if states.is_empty() { "no fence device has answered".to_owned() } else { states.join("; ") })
+        Some(if states.is_empty() { "no fence device has responded".to_owned() } else { states.join("; ") })
     }
 
     /// Returns a noun for the type of a workload, such as `VM` or `container`.
@@ -184,9 +184,7 @@ impl ClusterView<'_> {
         };
         Some(match workload.running_host() {
             Some(_) if !is_down => return None,
-            Some(host) => {
-                rating(HealthState::Down, if hangs_on(host) { "does not answer" } else { "paused" })
-            }
+            Some(host) => rating(HealthState::Down, if hangs_on(host) { "not responding" } else { "paused" }),
             None if !workload.possibly_running_on.is_empty() => rating(
                 HealthState::Unknown,
                 format!("may still be running on {}", join_with_or(&workload.possibly_running_on)),
@@ -220,30 +218,31 @@ impl ClusterView<'_> {
         };
         // An automatic failover needs both a quorum and proof that the crashed host is off.
         if !forecast.quorum.is_quorate() || !forecast.would_get_proof() {
-            return rating(HealthState::Alarm, "waits for an operator");
+            return rating(HealthState::Alarm, "needs an operator");
         }
 
         match &outcome.fate {
             WorkloadFate::Starts | WorkloadFate::StartsWithLoss(_)
                 if has_blocking_concern(forecast, &workload.name) =>
             {
-                rating(HealthState::Alarm, "failover is not certain")
+                rating(HealthState::Alarm, "failover may not succeed")
             }
-            WorkloadFate::Starts if self.host(target).is_ok_and(|(_, host)| host.drained) => {
-                rating(HealthState::Planned, format!("fails over late, to the drained {target}"))
-            }
+            WorkloadFate::Starts if self.host(target).is_ok_and(|(_, host)| host.drained) => rating(
+                HealthState::Planned,
+                format!("fails over to {target} after a delay, because {target} is drained"),
+            ),
             WorkloadFate::Starts => rating(HealthState::Healthy, format!("fails over to {target}")),
             WorkloadFate::StartsWithLoss(ms) => rating(
                 HealthState::Planned,
-                format!("fails over to {target}, may lose {}", format_duration(*ms)),
+                format!("fails over to {target}, may lose {} of writes", format_duration(*ms)),
             ),
-            WorkloadFate::LacksMemory => rating(HealthState::Alarm, format!("{target} lacks the memory")),
+            WorkloadFate::LacksMemory => rating(HealthState::Alarm, format!("not enough memory on {target}")),
             WorkloadFate::StartMayFail(_) => rating(HealthState::Alarm, format!("may not start on {target}")),
             WorkloadFate::WaitsForDependency(dependency) => {
                 rating(HealthState::Alarm, format!("waits for {dependency}"))
             }
             WorkloadFate::AntiAffinityConflict(_) | WorkloadFate::Stranded(_) => {
-                rating(HealthState::Alarm, "no other host may run it")
+                rating(HealthState::Alarm, "no other host is allowed to run it")
             }
         }
     }
@@ -263,7 +262,7 @@ impl ClusterView<'_> {
             ));
         }
         if workload.guest.is_some() {
-            return Some(rating(HealthState::Healthy, "its disks"));
+            return Some(rating(HealthState::Healthy, "VM disks"));
         }
         None
     }

@@ -189,7 +189,7 @@ async fn serve_connection(
 
 /// Tells a client that speaks plain HTTP to use HTTPS. Browsers try `http://` if the user types no scheme.
 async fn reject_plain_http(mut stream: TcpStream) -> std::io::Result<()> {
-    const BODY: &str = "Begin the address with https://\n";
+    const BODY: &str = "This port uses TLS. The URL must start with https://\n";
     // Read the request first. Closing a socket with unread data resets the connection, which discards our
     // response.
     let _request = stream.read(&mut vec![0; MAX_HEADER_BYTES]).await?;

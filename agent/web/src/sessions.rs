@@ -70,8 +70,9 @@ impl Sessions {
         let token_hash = hash_secret(token);
         let cookie = random_id()?;
         self.make_room_for(&token_hash, now);
-        let sealed_token = seal_token(token, &cookie)
-            .ok_or_else(|| RequestErrorKind::Unavailable.with_detail("the token cannot be sealed"))?;
+        let sealed_token = seal_token(token, &cookie).ok_or_else(|| {
+            RequestErrorKind::Unavailable.with_detail("cannot encrypt the token for the session")
+        })?;
         self.by_cookie_hash.insert(
             hash_secret(&cookie),
             Session { token_hash, sealed_token, expires_at: now + lifetime, open_form_ids: VecDeque::new() },
@@ -128,7 +129,7 @@ impl Sessions {
             return Ok(());
         }
         Err(RequestErrorKind::Replayed.with_detail(
-            "this form was sent before, or is too old. Look at the actions before you repeat it",
+            "this form was already submitted, or has expired. Check the audit log before you try again",
         ))
     }
 }

@@ -37,6 +37,9 @@ pub(crate) fn write(path: &Path, content: &impl Serialize) {
     if let Err(error) =
         json.and_then(|json| file::replace(path, &json, FileAccess::Private, Durability::ProcessCrash))
     {
-        tracing::warn!("{} cannot be written, so a restart loses its content: {error}", path.display());
+        tracing::warn!(
+            "cannot write {}, so its content will be lost when the server restarts: {error}",
+            path.display()
+        );
     }
 }

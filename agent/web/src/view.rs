@@ -269,8 +269,10 @@ impl<'a> ClusterView<'a> {
         Problem {
             duration_ms: self.cluster.reports.get(member).map(|report| report.age_ms(self.now)),
             remedy: Some(format!("Run `palisade status` on {member}")),
-            headline: Some(format!("{member} does not report")),
-            ..Problem::alarm(format!("{member} is a member, but does not report, so its alarms are unknown"))
+            headline: Some(format!("{member} is not reporting")),
+            ..Problem::alarm(format!(
+                "{member} is in the cluster but is not reporting its status, so its alarms are unknown"
+            ))
         }
     }
 
@@ -285,7 +287,7 @@ impl<'a> ClusterView<'a> {
 
     /// Describes the age and the content of the last report, for a cluster whose state is unknown.
     pub(crate) fn describe_last_report(&self) -> String {
-        let Some(report) = self.deciding_report else { return "No report is known".to_owned() };
+        let Some(report) = self.deciding_report else { return "No report has been received".to_owned() };
         let summary =
             report.cluster_problems.all.first().map_or("all was well", |problem| &problem.description);
         format!("The last report is {} old: {summary}", format_duration(report.age_ms(self.now)))
@@ -318,7 +320,7 @@ impl<'a> ClusterView<'a> {
         let drill = number.parse().ok().and_then(|number| self.cluster.notes.drills.get(&number));
         drill.ok_or_else(|| {
             RequestErrorKind::NotFound
-                .with_detail("this server does not know this drill. Run `palisade drill report` on a host")
+                .with_detail("this server has no report of this drill. Run `palisade drill report` on a host")
         })
     }
 
@@ -326,7 +328,7 @@ impl<'a> ClusterView<'a> {
         let plan = self.cluster.notes.plans.iter().find(|plan| plan.name == name);
         plan.ok_or_else(|| {
             RequestErrorKind::NotFound
-                .with_detail("this server does not know this plan. Run `palisade plan list` on a host")
+                .with_detail("this server has no plan with this name. Run `palisade plan list` on a host")
         })
     }
 

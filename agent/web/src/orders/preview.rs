@@ -106,9 +106,9 @@ pub(crate) async fn preview(
             // For orders about backups, plans and drills, the field `losses` holds ordinary consequences.
             Ok(answer) if order.kind.is_for_jobs() => preview.consequences = answer.losses,
             Ok(answer) => preview.protection_losses = answer.losses,
-            Err(error) => {
-                preview.protection_losses.push(format!("what this action takes away is unknown: {error}"))
-            }
+            Err(error) => preview
+                .protection_losses
+                .push(format!("cannot determine which protection this action removes: {error}")),
         }
         if let Some((hosts, departure_kind)) = departure(order) {
             forecast = agent::send(socket, routes::forecast(hosts, departure_kind)).await.ok();
@@ -172,7 +172,7 @@ impl OrderPreview {
             let target = workload.starts_on.as_ref().and_then(|name| status.host_named(name));
             if let Some(HostStatus { name: target_name, drained: true, .. }) = target {
                 self.protection_losses.push(format!(
-                    "{} is down for a while, because {target_name} is drained and takes it only as a last resort. Undrain {target_name} first",
+                    "{} will be down for a while, because {target_name} is drained and takes over only as a last resort. Undrain {target_name} first",
                     workload.name
                 ));
             }
@@ -202,15 +202,17 @@ impl OrderPreview {
             (OrderKind::Stop, Some(workload)) => {
                 let location = workload.running_host().map(|host| format!(" on {host}")).unwrap_or_default();
                 self.warnings.push(format!(
-                    "This stops {name}{location}. It stays stopped, also after reboots, until an operator starts it."
+                    "This stops {name}{location}. It stays stopped, even after a reboot, until an operator starts it."
                 ));
             }
             (OrderKind::Start, Some(workload)) => {
                 self.add_consequence(format!("workload {name}: {}", describe_start_candidates(workload)))
             }
             (OrderKind::Disarm, _) => {
-                self.add_consequence("once all hosts have acknowledged it, they keep their workloads running without a quorum, and their watchdogs are stopped");
-                self.add_consequence("no workload is restarted or moved for a failed check or probe");
+                self.add_consequence("once all hosts have acknowledged this, they stop their watchdogs, and keep their workloads running even without quorum");
+                self.add_consequence(
+                    "workloads are not restarted or moved when a health check or probe fails",
+                );
             }
             (
                 OrderKind::PlanRun
@@ -227,19 +229,21 @@ impl OrderPreview {
     /// Describes an operator's confirmation that the host `name` is off.
     fn add_confirm(&mut self, name: &String, view: &ClusterView<'_>, status: &Status) {
         self.warnings = vec![
-            format!("Go on only if {name} has no power and cannot get any, as when its power cords are out."),
             format!(
-                "Its workloads then start on other hosts, unless a power device reports `on`. If {name} is still running, both write to the same data, and destroy it."
+                "Continue only if {name} is off and cannot power on again, for example because its power cords are unplugged."
+            ),
+            format!(
+                "Its workloads will start on other hosts, unless a fence device reports `on`. If {name} is still running, two hosts will write to the same data and destroy it."
             ),
             SILENCE_WARNING.to_owned(),
         ];
         if !status.quorate {
             let host = &status.host;
             self.warnings.push(format!(
-                "Host {host} has no quorum, so it may be the one that is cut off while {name} runs the workloads. Try to reach {name} by another way first."
+                "Host {host} has no quorum, so it may be the one that is cut off, while {name} is still running the workloads. First try to reach {name} some other way."
             ));
             self.add_consequence(format!(
-                "{host} may get a quorum by this, and then starts every workload that it can run"
+                "this may give {host} quorum, in which case it starts every workload that it can run"
             ));
         }
 
@@ -253,22 +257,22 @@ impl OrderPreview {
             let outlook = if other_awaited_hosts.is_empty() {
                 describe_start_candidates(workload)
             } else {
-                format!("it still waits for {}", join_with_and(&other_awaited_hosts))
+                format!("it still has to wait for {}", join_with_and(&other_awaited_hosts))
             };
             self.add_consequence(format!("workload {}: {outlook}", workload.name));
         }
-        self.add_consequence(format!("Palisade does not power {name} on again"));
+        self.add_consequence(format!("Palisade will not power {name} back on"));
 
         if view.cluster.inventory.confirm_needs_key {
             self.obstacle = Some(format!(
-                "This cluster needs a signature for that. On a host, run `palisade confirm {name} --checked TEXT --key FILE`"
+                "This cluster requires a signed confirmation. On a host, run `palisade confirm {name} --checked TEXT --key FILE`"
             ));
         } else if status
             .host_named(name)
             .and_then(|host| crate::offered_orders::confirm_off_order(view, host))
             .is_none()
         {
-            self.obstacle = Some(format!("{name} is reachable, or is known to be off already"));
+            self.obstacle = Some(format!("{name} is reachable, or is already known to be off"));
         }
     }
 
@@ -290,27 +294,29 @@ impl OrderPreview {
         let target = if has_explicit_target { order.target_host.clone() } else { join_with_or(&candidates) };
         if workload.guest.is_some() {
             let fallback = if order.kind == OrderKind::Move {
-                format!("it goes on running on {source}")
+                format!("it keeps running on {source}")
             } else {
-                "it is restarted there".to_owned()
+                format!("it is restarted on {target}")
             };
             self.add_consequence(format!(
-                "a VM that is set to migrate moves live from {source} to {target}, if the processor there fits it. If that fails, {fallback}"
-        ));
-            self.add_consequence(format!("any other VM is shut down on {source}, and starts on {target}"));
+                "if the VM is configured for live migration and the CPUs are compatible, it migrates from {source} to {target}. If that fails, {fallback}"
+            ));
+            self.add_consequence(format!(
+                "a VM without live migration is shut down on {source}, and started on {target}"
+            ));
         } else {
             self.add_consequence(format!(
                 "{name} stops on {source}, and starts on {target}. Its clients lose their connections"
             ));
         }
         if workload.replication.is_some() {
-            self.add_consequence(format!("the replica on {target} is in sync before the switchover"));
+            self.add_consequence(format!("the switchover waits until the replica on {target} is in sync"));
         }
 
         for backup in view.backups() {
             if ViewScope::Workload(name).contains_backup(&backup) && backup.backup_job.progress.is_some() {
                 self.protection_losses
-                    .push(format!("the backup {} is running, and the move ends it", backup.name));
+                    .push(format!("the backup {} is running, and the move will abort it", backup.name));
             }
         }
     }
@@ -318,14 +324,14 @@ impl OrderPreview {
     fn add_restore(&mut self, view: &ClusterView<'_>, plan_name: &str, point: &RestorePoint) {
         let Some(plan) = restore::restore_plan(view, plan_name, point) else {
             if point.time().is_some() {
-                self.warnings.push("No backup of that time is listed here. Without a WAL, you get the last backup before it.".to_owned());
+                self.warnings.push("No backup from that time is listed here. Without a WAL archive, the last backup before that time is restored.".to_owned());
             }
             return;
         };
         self.add_consequence(format!("{}. {}", plan.headline(), plan.describe_restore_test()));
         let paths: Vec<String> = plan.paths.iter().map(|path| path.display().to_string()).collect();
         self.add_consequence(format!("The restore replaces {}.", join_with_and(&paths)));
-        self.add_consequence("The workload is stopped only when the data is ready. If it does not answer afterwards, the present data comes back.");
+        self.add_consequence("The workload is stopped only once the restored data is ready. If it does not respond afterwards, the current data is put back.");
     }
 
     /// Describes an order that starts a plan (a runbook), or that continues, undoes or ends the plan's
@@ -339,23 +345,21 @@ impl OrderPreview {
         if let Some(point) = &order.restore_point {
             self.add_restore(view, plan_name, point);
             if predates_all_backups(view, plan_name, point) {
-                self.obstacle = Some("No backup is that old. Choose a later time. For a backup of another cluster, run `palisade restore` on a host".to_owned());
+                self.obstacle = Some("No backup is that old. Choose a later time. To restore another cluster's backup, run `palisade restore` on a host".to_owned());
             }
         }
 
         let Ok(plan) = view.plan(plan_name) else {
             self.warnings.push(format!(
-                "The steps of the plan are not known here. To read them, run `palisade plan show {}` on a host.",
+                "This server does not have the plan's steps. To see them, run `palisade plan show {}` on a host.",
                 order.subject
             ));
             return;
         };
         if order.kind == OrderKind::PlanStop {
-            self.add_consequence("the plan ends. The steps that are done are not taken back");
+            self.add_consequence("the plan ends. Completed steps are not undone");
         } else if order.kind == OrderKind::PlanUndo {
-            self.add_consequence(
-                "the steps that are done are taken back, the last one first, as far as they can be",
-            );
+            self.add_consequence("completed steps are undone in reverse order, where possible");
         } else {
             let first_index = run.map_or(0, |run| run.step_index + usize::from(advances_to_next_step(order)));
             for (index, step) in plan.steps.iter().enumerate().skip(first_index) {
@@ -370,21 +374,21 @@ impl OrderPreview {
 #[allow(clippy::wildcard_enum_match_arm, reason = "most kinds of order have no fixed consequence")]
 fn fixed_consequence(kind: OrderKind, name: &str) -> Option<String> {
     let sentence = match kind {
-        OrderKind::Drain => format!("{name} stays a member, and takes no workload until an operator undrains it"),
+        OrderKind::Drain => format!("{name} stays in the cluster, but takes no workloads until an operator undrains it"),
         OrderKind::MaintenanceOn => format!("{name} leaves the cluster, and is neither fenced nor powered on"),
         OrderKind::Undrain | OrderKind::SiteBack => format!("{name} may run workloads again. Running workloads stay where they are"),
-        OrderKind::MaintenanceOff => format!("{name} joins the cluster when its agent runs, and can be fenced again"),
+        OrderKind::MaintenanceOff => format!("{name} rejoins the cluster as soon as its agent is running, and can be fenced again"),
         OrderKind::Unmanage => format!(
-            "{name} stays on its host, and is neither checked, restarted, moved nor failed over, until an operator lets the cluster manage it again"
+            "{name} stays on its host, with no health checks, restarts, moves or failover, until an operator has the cluster manage it again"
         ),
-        OrderKind::Manage => format!("{name} is checked again, and is restarted or moved if it fails"),
-        OrderKind::Arm => "unreachable hosts are fenced again, also those that are unreachable now".to_owned(),
-        OrderKind::Acknowledge => "the open incidents are no longer repeated. A new outage is still sent".to_owned(),
-        OrderKind::Unmute => "the incidents that are still open are sent now".to_owned(),
-        OrderKind::DrillStop => "a running drill takes its fault back. The alarm about a failed one ends".to_owned(),
-        OrderKind::BackUp => "a backup is made now, and backups that are too old are deleted. The workload goes on running".to_owned(),
+        OrderKind::Manage => format!("health checks of {name} resume, and it is restarted or moved if it fails"),
+        OrderKind::Arm => "automatic fencing resumes, including for hosts that are already unreachable".to_owned(),
+        OrderKind::Acknowledge => "notifications about the open incidents are no longer repeated. New outages are still reported".to_owned(),
+        OrderKind::Unmute => "notifications about the open incidents are sent now".to_owned(),
+        OrderKind::DrillStop => "a running drill stops and removes its fault. The alarm about a failed drill is cleared".to_owned(),
+        OrderKind::BackUp => "a backup starts now, and backups past their retention are deleted. The workload keeps running".to_owned(),
         OrderKind::Prove => {
-            "the newest backup is restored into a scratch folder, tried, and removed. The live data is not touched".to_owned()
+            "the newest backup is restored into a scratch directory, tested, and removed. The live data is not touched".to_owned()
         }
         _ => return None,
     };
@@ -406,7 +410,7 @@ fn predates_all_backups(view: &ClusterView<'_>, plan_name: &str, point: &Restore
 
 fn describe_start_candidates(workload: &WorkloadStatus) -> String {
     match candidate_hosts(workload) {
-        None => "it is unknown which host can start it".to_owned(),
+        None => "it is not known which hosts can start it".to_owned(),
         Some(hosts) if hosts.is_empty() => "no other host can start it now".to_owned(),
         Some(hosts) => format!("it can start on {}", join_with_or(&hosts)),
     }
@@ -422,8 +426,8 @@ fn describe_answered_question(run: &PlanRun, order: &UnresolvedOrder) -> Option<
         (PlanRunState::Halted(reason), true) if advances_to_next_step(order) => {
             format!("This skips {step}, which has failed: {reason}")
         }
-        (PlanRunState::Halted(reason), true) => format!("The plan waits at {step}: {reason}"),
-        _ => format!("This answer will be rejected, because the plan has gone on. Now {}", run.summary()),
+        (PlanRunState::Halted(reason), true) => format!("The plan is waiting at {step}: {reason}"),
+        _ => format!("This answer will be rejected, because the plan has moved on: {}", run.summary()),
     })
 }
 

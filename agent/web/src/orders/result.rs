@@ -103,7 +103,7 @@ impl OrderEffectReading {
         if !has_started_since_order {
             return Self {
                 timeout: Some(JOB_START_TIMEOUT),
-                ..Self::new(EffectProgress::Pending("the run has not begun".to_owned()))
+                ..Self::new(EffectProgress::Pending("waiting for the job to start".to_owned()))
             };
         }
         let Some(outcome) = run.outcome else {
@@ -180,7 +180,7 @@ impl OrderBaseline {
         }
 
         if let Some((workload, migration)) = effect.migrations(status).first() {
-            let description = format!("{workload} migrates to {}", migration.target_host);
+            let description = format!("{workload} is migrating to {}", migration.target_host);
             return Some(OrderEffectReading::in_progress(
                 description,
                 Some(ByteProgress::from_migration(migration)),
@@ -225,7 +225,7 @@ impl OrderBaseline {
             Some((note, revision)) if revision > self.note_revision || kind == OrderKind::DrillStop => note,
             Some(_) | None => {
                 return OrderEffectReading::new(EffectProgress::Pending(
-                    "the cluster has not recorded the action yet".to_owned(),
+                    "waiting for the cluster to record the action".to_owned(),
                 ));
             }
         };

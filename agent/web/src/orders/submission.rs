@@ -108,7 +108,9 @@ fn find_backup_host(app: &App, name: &str) -> Result<Option<String>, RequestErro
     match backups.as_slice() {
         [] => Ok(None),
         [backup] => Ok(Some(backup.report.host.clone())),
-        _ => Err(invalid_request(format!("each host makes the backup {name} by itself. Name one in `to`"))),
+        _ => Err(invalid_request(format!(
+            "the backup {name} runs separately on each host. Specify the host in `to`"
+        ))),
     }
 }
 
@@ -170,7 +172,7 @@ fn submit_to_broker(
     let SignableOrder { cluster, kind, subject, duration_ms, restore_point, question, reason, nonce, .. } =
         SignableOrder::parse(split_signatures(&message).0).map_err(|line| {
             invalid_request(format!(
-                "line {line} of the signed command is not valid. Make it with `palisade order make`"
+                "line {line} of the signed command is not valid. Create the command with `palisade order make`"
             ))
         })?;
 
@@ -222,8 +224,9 @@ fn host_off_statement(
     order: &UnresolvedOrder,
     operator_checks: &str,
 ) -> Result<String, RequestError> {
-    let evidence = check_reason(operator_checks)
-        .map_err(|_| invalid_request("`checked` must say in one line what you have checked"))?;
+    let evidence = check_reason(operator_checks).map_err(|_| {
+        invalid_request("`checked` must be one line that says how you verified that the host is off")
+    })?;
     let clusters = lock(&app.clusters);
     let view = clusters.view(None, Instant::now())?;
     let (_, host) = view.host(&order.subject)?;
@@ -260,13 +263,13 @@ async fn approve_or_withdraw(
     let (ReportSource::Agent(socket), OrderStage::AwaitingApproval, Some(host)) =
         (&app.source, tracked.stage, &tracked.held_by_host)
     else {
-        return Err(RequestErrorKind::Replayed.with_detail("this action does not wait for an approval"));
+        return Err(RequestErrorKind::Replayed.with_detail("this action is not waiting for approval"));
     };
     let queried_at = SystemTime::now();
     let held = change_held_order(socket, Some(host), id, action, user).await.map_err(|error| {
         if error.may_have_taken_effect() {
             RequestErrorKind::Unavailable
-                .with_detail(format!("{error}. Look at the action before you try again"))
+                .with_detail(format!("{error}. Check the state of the action before you try again"))
         } else {
             RequestErrorKind::Rejected.with_detail(error.to_string())
         }
@@ -309,7 +312,7 @@ fn start_tracking(
         idempotency_key,
         ..TrackedOrder::new(random_id()?, &cluster, order, vec![user.name.clone()])
     };
-    tracing::info!("{} gives the command {} to {cluster}: {}", user.name, tracked.id, tracked.describe());
+    tracing::info!("{} submitted the command {} to {cluster}: {}", user.name, tracked.id, tracked.describe());
     lock(&app.orders).add(tracked.clone())?;
     Ok(tracked)
 }
@@ -351,9 +354,10 @@ async fn send_and_record_answer(
         Err(error) if error.needs_second_operator() => {
             match change_held_order(&socket, None, &id, HeldOrderAction::Hold(order), &user).await {
                 Ok(_) => (OrderStage::AwaitingApproval, error.to_string()),
-                Err(hold_error) => {
-                    (OrderStage::Rejected, format!("{error}, and the agent cannot keep it: {hold_error}"))
-                }
+                Err(hold_error) => (
+                    OrderStage::Rejected,
+                    format!("{error}, and the agent cannot hold the action for approval: {hold_error}"),
+                ),
             }
         }
         Err(error) if error.may_have_taken_effect() => (OrderStage::Unknown, error.to_string()),

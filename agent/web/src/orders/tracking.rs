@@ -86,7 +86,10 @@ fn apply_reading(tracked: &mut TrackedOrder, reading: OrderEffectReading, stuck_
         (EffectProgress::Failed(description), _) => (OrderOutcome::Failed, description),
         (EffectProgress::Pending(description) | EffectProgress::Stuck(description), Some(timeout)) => {
             let timeout = format_duration(duration_ms(timeout));
-            (OrderOutcome::Failed, format!("after {timeout}, {description}. The action is not taken back"))
+            (
+                OrderOutcome::Failed,
+                format!("timed out after {timeout}: {description}. The action has not been rolled back"),
+            )
         }
         (EffectProgress::Pending(description), None) => (OrderOutcome::Pending, description),
         (EffectProgress::Stuck(description), None) => {
@@ -143,7 +146,9 @@ async fn read_progress(app: &App, tracked: &mut TrackedOrder) -> Option<OrderEff
     let view = clusters.view(Some(&tracked.cluster), Instant::now()).ok();
     let reading = view.and_then(|view| tracked.baseline.read_effect(&tracked.order, order_age, &view));
     Some(reading.unwrap_or_else(|| {
-        OrderEffectReading::new(EffectProgress::Pending("no host has reported since the action".to_owned()))
+        OrderEffectReading::new(EffectProgress::Pending(
+            "no host has reported since the action was submitted".to_owned(),
+        ))
     }))
 }
 

@@ -96,7 +96,7 @@ fn backup_state(backup: &ReportedBackup<'_>) -> Html {
         .find_map(|job| job.failure.as_ref().or(job.warning.as_ref()));
     html! {
         @if !backup.is_assigned {
-            (state_label(HealthState::Planned, "not made")) " "
+            (state_label(HealthState::Planned, "not running")) " "
             (backup_job.not_run_here_reason.as_deref().unwrap_or_default())
         } @else if let Some(problem) = problem {
             (state_label(HealthState::Alarm, "alarm")) " " (prose_with_commands(problem))
@@ -116,14 +116,14 @@ pub(super) fn section(request: &PageRequest, view: &ClusterView<'_>, scope: View
         .filter(|backup| scope.contains_backup(backup))
         .map(|backup| backup_row(request, view, backup))
         .collect();
-    let columns = ["Backup", "Of", "Last backup", "Restore tested", "Restore took", "State"];
+    let columns = ["Backup", "Source", "Last backup", "Restore tested", "Restore time", "State"];
     html! {
         (super::running_restores::section(view, scope))
         @if !rows.is_empty() || !matches!(scope, ViewScope::Host(_)) {
             section {
                 h2 { "Backups" }
                 @if rows.is_empty() {
-                    p { (prose_with_commands("No host reports a backup. To set one up, add a `[[backup]]` to `cluster.toml`.")) }
+                    p { (prose_with_commands("No backups are set up. To create one, add a `[[backup]]` section to `cluster.toml`.")) }
                 } @else {
                     (table("Backups", &columns, &rows))
                 }

@@ -93,7 +93,7 @@ impl ClusterCards<'_> {
             div.hosts { @for host in visible { (self.host_card(host)) } (extra_card) }
             @if !collapsed.is_empty() {
                 details {
-                    summary { (self.status_value(&html! { "Hosts that are well: " (collapsed.len()) })) }
+                    summary { (self.status_value(&html! { "Healthy hosts: " (collapsed.len()) })) }
                     div.hosts { @for host in collapsed { (self.host_card(host)) } }
                 }
             }
@@ -135,8 +135,9 @@ impl ClusterCards<'_> {
             (status.hosts.iter().filter(is_online).count()) " of " (status.hosts.len()) " online"
             @match status.quorum_margin() {
                 ..0 => {}
-                0 => { ". No further host may fail" }
-                margin => { ". The quorum survives the loss of " (margin) }
+                0 => { ". If another host fails, the cluster loses quorum" }
+                1 => { ". The cluster keeps quorum if one host fails" }
+                margin => { ". The cluster keeps quorum if up to " (margin) " hosts fail" }
             }
         }
     }
@@ -158,19 +159,19 @@ impl ClusterCards<'_> {
         let witness = &self.status.witness;
         let state = match witness.answered_ago_ms {
             _ if witness.rejects_cluster => state_label(HealthState::Alarm, "rejects this cluster"),
-            _ if witness.is_silent() => state_label(HealthState::Alarm, "does not answer"),
+            _ if witness.is_silent() => state_label(HealthState::Alarm, "unreachable"),
             Some(ms) if ms > WITNESS_FRESH_MS => {
-                state_label(HealthState::Unknown, &format!("answered {}", format_ago(Some(ms))))
+                state_label(HealthState::Unknown, &format!("last seen {}", format_ago(Some(ms))))
             }
             Some(_) => state_label(HealthState::Healthy, "online"),
-            None => state_label(HealthState::Unknown, "no answer yet"),
+            None => state_label(HealthState::Unknown, "no response yet"),
         };
         html! {
             @if witness.configured {
                 article.card.host.witness {
                     h3 { "Witness " small { (self.status_value(&state)) } }
                     p.quiet {
-                        @if witness.granting { "Its vote counts towards the quorum now." }
+                        @if witness.granting { "Its vote currently counts towards quorum." }
                         @else { "It breaks the tie if half of the hosts are unreachable." }
                     }
                 }
@@ -194,7 +195,7 @@ impl ClusterCards<'_> {
         let heading = html! {
             (state_label(state, &text))
             @if self.status.coordinator.as_ref() == Some(&host.name) { ", coordinator" }
-            @if has_failed_probe { " " (state_label(HealthState::Alarm, "a probe fails")) }
+            @if has_failed_probe { " " (state_label(HealthState::Alarm, "probe failing")) }
         };
         html! {
             article class={ "card host " (css_class(state)) } {
@@ -297,8 +298,8 @@ impl ClusterCards<'_> {
             && workload.running_host().is_none()
             && host.last_workloads.contains(&workload.name)
         {
-            let Rating { state, text } = self.view.outage_rating(workload)?;
-            return Some((Placement::Uncertain(state), rating(state, format!("{text}, perhaps still here"))));
+            let state = self.view.outage_rating(workload)?.state;
+            return Some((Placement::Uncertain(state), rating(state, "may still be running")));
         }
         if is_expected_on(workload, name) {
             let text = if workload.awaits_fencing_of.is_empty() { "starting" } else { "can start here" };
@@ -345,15 +346,15 @@ impl ClusterCards<'_> {
                 @else { (state_label(HealthState::Alarm, "none")) }
             }
             @if !host.is_out_of_cluster() {
-                " · watchdog " @if has_watchdog { "armed" } @else { span.warn { "none" } }
+                " · watchdog " @if has_watchdog { "active" } @else { span.warn { "none" } }
                 @if let Some(link_count) = self.view.cluster.inventory.link_counts.get(&host.name) {
                     " · "
                     @if is_unreachable(host) {
-                        span.bad { "0 of " (link_count) " links" }
+                        span.bad { "0 of " (link_count) " links up" }
                     } @else if self.view.alarm_message(AlarmCode::LinkSilent, &host.name).is_some() {
                         span.warn { "a link is down" }
                     } @else {
-                        span { (link_count) " of " (link_count) " links" }
+                        span { (link_count) " of " (link_count) " links up" }
                     }
                 }
             }

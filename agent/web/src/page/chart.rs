@@ -54,11 +54,11 @@ pub(super) fn outage_chart(history: &OutageHistory, days: i64, now_ms: i64) -> H
                     @if availability.observed_ms > 0 { rect.known x=(left) width=(SLOT_WIDTH) height=(CHART_HEIGHT) {} }
                     // A wide bar for unplanned downtime, and a thin one for planned downtime.
                     (bar("down", left + 1, 5, availability.down_ms, &format!("{}: down for", format_date(start_ms))))
-                    (bar("plan", left + 6, 3, availability.planned_down_ms, &format!("{}: stopped as planned for", format_date(start_ms))))
+                    (bar("plan", left + 6, 3, availability.planned_down_ms, &format!("{}: planned downtime of", format_date(start_ms))))
                 }
                 @for y in [25, 50, 75, 100] { line x2=(slot_count * SLOT_WIDTH) y1=(y) y2=(y) {} }
             }
-            p aria-hidden="true" { span { (format_date(slot_start_ms(0))) } span { "today, by UTC" } }
+            p aria-hidden="true" { span { (format_date(slot_start_ms(0))) } span { "today (UTC)" } }
         }
         p { (description) }
     }
@@ -81,7 +81,7 @@ pub(super) fn outage_strip(history: &OutageHistory, now_ms: i64) -> Html {
             @for day in (0..days).filter(had_outage) { rect.down x=(day) width="1" height="1" {} }
         }
         " "
-        @if observed_ms == 0 { "no record" }
+        @if observed_ms == 0 { "no data" }
         @else if down_ms > 0 { (format_whole_duration(down_ms.unsigned_abs().max(1000))) " down" }
         @else { "no outage" @if observed_days < days { " in " (format_whole_duration(observed_ms.unsigned_abs())) } }
     }
@@ -109,17 +109,17 @@ fn format_date(time_ms: i64) -> String {
 fn describe_availability(availability: &Availability, days: i64) -> String {
     let Availability { observed_ms, down_ms, planned_down_ms, unplanned_outages, .. } = *availability;
     if observed_ms == 0 {
-        return "The audit logs do not show that the workload has run.".to_owned();
+        return "The audit logs have no record of this workload running.".to_owned();
     }
     let format_ms = |ms: i64| format_duration(ms.unsigned_abs());
     let mut description = match unplanned_outages {
-        0 => "No outage.".to_owned(),
+        0 => "No outages.".to_owned(),
         1 => format!("1 outage of {}.", format_ms(down_ms)),
-        count => format!("{count} outages of {} together.", format_ms(down_ms)),
+        count => format!("{count} outages, {} in total.", format_ms(down_ms)),
     };
     if planned_down_ms > 0 {
         description +=
-            &format!(" Planned interruptions of {} (thin bars) do not count.", format_ms(planned_down_ms));
+            &format!(" Planned downtime of {} (thin bars) is not counted.", format_ms(planned_down_ms));
     }
     if observed_ms < days * DAY_MS {
         description += &format!(" The audit logs cover the last {} (shaded).", format_ms(observed_ms));

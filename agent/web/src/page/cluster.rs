@@ -270,7 +270,7 @@ fn headline(view: &ClusterView<'_>) -> String {
 /// Returns the text below the headline, which explains the cluster's state.
 fn explanation(view: &ClusterView<'_>) -> String {
     let Some(report) = view.current_report() else {
-        return format!("No host of {} reports. {}", view.name, view.describe_last_report());
+        return format!("No host of {} is reporting. {}", view.name, view.describe_last_report());
     };
     let status = report.status();
     let Some(ClusterFinding { problem, .. }) = view.findings.first() else {
@@ -389,7 +389,7 @@ impl<'a> Notifications<'a> {
                 ul.list {
                     @for notice in &self.open_notices {
                         @if let Some((operator, _)) = &notice.acknowledged_by {
-                            li { "Incident " (notice.label()) " is acknowledged by " (prose_with_commands(operator)) }
+                            li { "Incident " (notice.label()) " was acknowledged by " (prose_with_commands(operator)) }
                         }
                         @if notice.awaits_acknowledgement() {
                             @for (channel, delivery) in &notice.deliveries {
@@ -426,7 +426,7 @@ fn running_drills_and_plans(request: &PageRequest, view: &ClusterView<'_>) -> Ht
     };
     let state = |note: &NoteHead| {
         if note.alarm.is_some() {
-            text_markup("waits for an operator")
+            text_markup("waiting for an operator")
         } else {
             prose_with_commands(&note.summary)
         }

@@ -84,11 +84,11 @@ pub(crate) fn drill_table(drills: &[&Drill], report_url: impl Fn(&Drill) -> Opti
         ]
     };
     let rows: Vec<_> = drills.iter().map(row).collect();
-    let columns = ["Drill", "Verdict", "Began", "Fault", "Result"];
+    let columns = ["Drill", "Verdict", "Started", "Fault", "Result"];
     html! {
         section.card {
             h2 { "All drills" }
-            @if rows.is_empty() { p.quiet { "None is known" } } @else { (table("All drills", &columns, &rows)) }
+            @if rows.is_empty() { p.quiet { "No drills have run yet." } } @else { (table("All drills", &columns, &rows)) }
         }
     }
 }
@@ -109,7 +109,7 @@ pub(crate) fn report(drill: &Drill, cluster: &str, stop_button: Option<Html>) ->
                     @if let Some(ended_ms) = drill.ended_ms { " to " (date_time_from_ms(ended_ms)) }
                 }
                 dt { "By" }
-                dd { (prose_with_commands(&drill.ordered_by)) ", with the reason “" (drill.reason) "”" }
+                dd { (prose_with_commands(&drill.ordered_by)) ". Reason: “" (drill.reason) "”" }
             }
             @if let Some(stop_button) = stop_button { p.act.offers { (stop_button) } }
         }
@@ -142,7 +142,7 @@ fn measurements(drill: &Drill) -> Html {
         .flat_map(|workload| workload.request_description.iter().chain(&workload.reason));
     html! {
         section {
-            h2 { "Recovery and data loss " small { "as the clients have seen it" } }
+            h2 { "Recovery and data loss " small { "as seen by clients" } }
             (table("Recovery and data loss", &["Workload", "Verdict", "Clients back after", "Data lost"], &rows))
             @for remark in remarks { p { (prose_with_commands(remark)) } }
         }
@@ -153,7 +153,7 @@ fn verification_instructions(drill: &Drill) -> Html {
     let file = format!("drill-{}.cert", drill.number);
     let export_command = format!("palisade drill report {} --certificate {file}", drill.number);
     let instructions = format!(
-        "The audit logs of the hosts have this report. Export it with `{export_command}` and check the file on any machine with `palisade audit verify {file}`"
+        "This report is stored in the hosts' audit logs. Export it with `{export_command}` and verify the file on any machine with `palisade audit verify {file}`"
     );
-    html! { section { h2 { "How to check this report" } p { (prose_with_commands(&instructions)) } } }
+    html! { section { h2 { "How to verify this report" } p { (prose_with_commands(&instructions)) } } }
 }

@@ -86,7 +86,7 @@ impl Failover<'_> {
         }
         let status = self.status;
         let witness = if status.witness.granting { " and the witness" } else { "" };
-        let title = if status.quorate { "Quorum holds" } else { "No quorum" };
+        let title = if status.quorate { "Has quorum" } else { "No quorum" };
         Step {
             title: title.to_owned(),
             is_done: status.quorate,
@@ -113,10 +113,10 @@ impl Failover<'_> {
             return format!("in {}, unless it returns", format_whole_duration(ms));
         }
         if let Some(ms) = self.host.watchdog_proof_in_ms {
-            return format!("by its watchdog in {}", format_whole_duration(ms));
+            return format!("by watchdog reset in {}", format_whole_duration(ms));
         }
         match self.host.next_fence_in_ms {
-            Some(..1000) => "next attempt now".to_owned(),
+            Some(..1000) => "retrying now".to_owned(),
             Some(ms) => format!("next attempt in {}", format_whole_duration(ms)),
             None => "not confirmed yet".to_owned(),
         }
@@ -132,7 +132,7 @@ impl Failover<'_> {
             return Step {
                 title: "Start workloads".to_owned(),
                 is_done: self.fence_step().is_done,
-                detail: "none ran there".to_owned(),
+                detail: "none were running there".to_owned(),
             };
         }
 
@@ -145,7 +145,7 @@ impl Failover<'_> {
         if has_finished || workloads.iter().all(|workload| workload.running_host().is_some()) {
             Step::done(title, failover_ms)
         } else {
-            Step::pending(title, "waits")
+            Step::pending(title, "waiting")
         }
     }
 

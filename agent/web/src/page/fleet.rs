@@ -45,7 +45,7 @@ pub(super) fn page(request: &PageRequest, filter: &FleetFilter) -> Page {
             p {
                 (describe_counts(&views))
                 @if oldest_healthy_ms.is_some() {
-                    span.quiet { " · oldest report of those that are well: " (format_ago(oldest_healthy_ms)) }
+                    span.quiet { " · oldest report from a healthy cluster: " (format_ago(oldest_healthy_ms)) }
                 }
             }
             @if let Some(reason) = &clusters.omission_reason {
@@ -79,7 +79,7 @@ fn overall_verdict(clusters: &ClusterStore, views: &[ClusterView<'_>]) -> (Healt
     let share = format!("{} of {} clusters", count_in_state(views, worst_state), views.len());
     let headline = match worst_state {
         _ if clusters.by_name.is_empty() => "No cluster has reported yet".to_owned(),
-        _ if views.is_empty() => "No cluster has such a name".to_owned(),
+        _ if views.is_empty() => "No cluster matches this name".to_owned(),
         HealthState::Down => format!("DOWN: {share}"),
         HealthState::Unknown => format!("Unknown: {share}"),
         HealthState::Alarm => format!("Alarms in {share}"),
@@ -93,14 +93,14 @@ fn count_in_state(views: &[ClusterView<'_>], state: HealthState) -> usize {
     views.iter().filter(|view| view.state == state).count()
 }
 
-/// Returns a text such as `1 down, 12 well`.
+/// Returns a text such as `1 down, 12 healthy`.
 fn describe_counts(views: &[ClusterView<'_>]) -> String {
     let labels = [
         (HealthState::Down, "down"),
         (HealthState::Unknown, "unknown"),
         (HealthState::Alarm, "with alarms"),
         (HealthState::Planned, "with planned work"),
-        (HealthState::Healthy, "well"),
+        (HealthState::Healthy, "healthy"),
     ];
     let mut counts = Vec::new();
     for (state, label) in labels {
@@ -116,7 +116,7 @@ fn unhealthy_section(views: &[ClusterView<'_>]) -> Html {
     html! {
         section.card hidden[views.is_empty()] {
             @if !views.is_empty() {
-                ul.fleet aria-label="Clusters that are not well, the worst first" {
+                ul.fleet aria-label="Clusters that need attention, worst first" {
                     @for view in views.iter().take(MAX_UNHEALTHY_CLUSTERS) {
                         li {
                             span { (value_with_freshness(true, &state_label(view.state, state_name(view.state)))) }
@@ -130,7 +130,7 @@ fn unhealthy_section(views: &[ClusterView<'_>]) -> Html {
             @if views.len() > MAX_UNHEALTHY_CLUSTERS {
                 p {
                     (views.len() - MAX_UNHEALTHY_CLUSTERS)
-                    " more clusters are not well. To find one, type a part of its name."
+                    " more clusters need attention. To find one, type part of its name."
                 }
             }
         }
@@ -140,20 +140,20 @@ fn unhealthy_section(views: &[ClusterView<'_>]) -> Html {
 fn healthy_section(views: &[ClusterView<'_>], filter: &FleetFilter) -> Html {
     html! {
         details open[!filter.name.is_empty()] {
-            summary { (value_with_freshness(true, &html! { "well: " (views.len()) })) }
+            summary { (value_with_freshness(true, &html! { "Healthy clusters: " (views.len()) })) }
             ul.names {
                 @for view in views.iter().take(MAX_HEALTHY_CLUSTERS) {
                     li { a href={ "?cluster=" (view.name) } { (view.name) } }
                 }
             }
-            @if views.len() > MAX_HEALTHY_CLUSTERS { p { "To find one of the others, type a part of its name." } }
+            @if views.len() > MAX_HEALTHY_CLUSTERS { p { "To find one of the others, type part of its name." } }
         }
     }
 }
 
 fn state_name(state: HealthState) -> &'static str {
     match state {
-        HealthState::Healthy => "well",
+        HealthState::Healthy => "healthy",
         HealthState::Planned => "planned",
         HealthState::Alarm => "alarm",
         HealthState::Unknown => "unknown",

@@ -88,7 +88,7 @@ fn overview_section(cards: &ClusterCards<'_>, host: &HostStatus) -> Html {
                 }
                 dt { "Version" } dd { (version) }
                 @if let Some(site) = &host.site { dt { "Site" } dd { (site) } }
-                dt { "Safeguards" } dd { (value_with_freshness(view.is_fresh(), &cards.fencing_summary(host))) }
+                dt { "Fencing" } dd { (value_with_freshness(view.is_fresh(), &cards.fencing_summary(host))) }
             }
         }
     }
@@ -105,7 +105,7 @@ fn fence_device_table(view: &ClusterView<'_>, host: &HostStatus) -> Html {
             text_markup(format_ago(path.verified_ago_ms)),
         ]);
     }
-    titled_table("Fence devices", &["Device", "State", "Last passed test"], &rows)
+    titled_table("Fence devices", &["Device", "State", "Last successful test"], &rows)
 }
 
 /// Renders one row for each group of hardware parts, such as drives or fans.
@@ -143,13 +143,13 @@ fn hardware_table(view: &ClusterView<'_>, host: &str) -> Html {
 fn probe_table(view: &ClusterView<'_>, host: &str) -> Html {
     let row = |ProbeReport { name, verdict, reason, policy, sample_age_ms, .. }: &ProbeReport| {
         let state = match verdict {
-            ProbeVerdict::Healthy => state_label(HealthState::Healthy, "passes"),
-            ProbeVerdict::Degraded => state_label(HealthState::Alarm, "warns"),
-            ProbeVerdict::Failed => state_label(HealthState::Alarm, "fails"),
+            ProbeVerdict::Healthy => state_label(HealthState::Healthy, "OK"),
+            ProbeVerdict::Degraded => state_label(HealthState::Alarm, "warning"),
+            ProbeVerdict::Failed => state_label(HealthState::Alarm, "failing"),
             ProbeVerdict::Unknown => state_label(HealthState::Unknown, "no result"),
         };
         let consequence = match policy {
-            FailurePolicy::Report => "alarm",
+            FailurePolicy::Report => "an alarm is raised",
             FailurePolicy::Drain => "the host is drained",
             FailurePolicy::SelfFence => "the host reboots",
         };
@@ -162,5 +162,5 @@ fn probe_table(view: &ClusterView<'_>, host: &str) -> Html {
     };
     let probes = view.fresh_load(host).into_iter().flat_map(|load| &load.usage.probes);
     let rows: Vec<_> = probes.filter(|probe| summary::should_show_probe(probe)).map(row).collect();
-    titled_table("Probes", &["Probe", "State", "If it fails", "Checked"], &rows)
+    titled_table("Probes", &["Probe", "State", "If it fails", "Last checked"], &rows)
 }

@@ -26,9 +26,9 @@ pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError>
     live_updates::respond(request, live_updates::LIST_REFRESH_INTERVAL, |request| {
         request.page(Tab::Incidents, |view, _| {
             let coverage = if request.app.source.is_fleet() {
-                "This server knows the newest incidents that have happened while it was connected to the broker."
+                "The most recent incidents that occurred while this server was connected to the broker."
             } else {
-                "These are the newest incidents in the audit logs of the hosts."
+                "The most recent incidents in the hosts' audit logs."
             };
             let (planned, unplanned): (Vec<_>, Vec<_>) =
                 view.incidents().into_iter().partition(|incident| incident.planned);
@@ -40,7 +40,7 @@ pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError>
                 div.grid {
                     section { h2 { "Failures" } (incident_table(request, "Incidents", &unplanned)) }
                     section {
-                        h2 { "Planned work " small { "the newest" } }
+                        h2 { "Planned work" }
                         (incident_table(request, "Planned work", &planned))
                     }
                 }
@@ -65,19 +65,19 @@ pub(super) async fn show(request: PageRequest, Path(id): Path<String>) -> Result
 fn title(incident: &IncidentTimeline) -> String {
     let event = match incident.report.cause {
         IncidentCause::Fenced => "was fenced",
-        IncidentCause::FoundOff => "lost its power",
+        IncidentCause::FoundOff => "lost power",
         IncidentCause::Isolated => "was isolated",
         IncidentCause::Left => "left the cluster",
         IncidentCause::NewIncarnation | IncidentCause::EndedWithoutRecord => "restarted unexpectedly",
         IncidentCause::ConfirmedByOperator | IncidentCause::ProvenDeadByPeer => "was confirmed off",
         IncidentCause::WatchdogReset => "was reset by its watchdog",
         IncidentCause::NotFenced if incident.milestones.is_empty() => "was not fenced",
-        IncidentCause::NotFenced => "was unreachable, and not fenced",
+        IncidentCause::NotFenced => "was unreachable, but was not fenced",
         IncidentCause::Lost => "became unreachable",
         IncidentCause::Rebooted => "rebooted itself",
         IncidentCause::Drained => "was drained",
         IncidentCause::SelfFenced => "killed its workloads",
-        IncidentCause::NoQuorum => "lost its quorum",
+        IncidentCause::NoQuorum => "lost quorum",
         IncidentCause::AgentRestarted => "restarted its agent",
         IncidentCause::OrderGranted | IncidentCause::WorkloadOrder => "was changed by an operator",
         IncidentCause::OrderRefused => "was left unchanged",
@@ -113,9 +113,9 @@ fn facts(incident: &IncidentTimeline) -> [(&'static str, Option<Html>); 4] {
         .map(|(host, workloads)| format!("{} to {host}", abbreviate_names(workloads)))
         .collect();
     [
-        ("Began", incident.began_at.as_deref().map(date_time)),
+        ("Started", incident.began_at.as_deref().map(date_time)),
         ("Moved", if moves.is_empty() { None } else { Some(text_markup(moves.join("; "))) }),
-        ("Failover took", incident.failover_ms().map(|ms| text_markup(format_duration(ms.unsigned_abs())))),
+        ("Failover time", incident.failover_ms().map(|ms| text_markup(format_duration(ms.unsigned_abs())))),
         ("Operator", incident.operator_order.as_ref().map(|order| prose_with_commands(&order.ordered_by))),
     ]
 }
@@ -143,7 +143,7 @@ fn content(request: &PageRequest, incident: &IncidentTimeline) -> Html {
             }
             @if !report.actions_not_taken.is_empty() {
                 section {
-                    h2 { "Not done, and why" }
+                    h2 { "What was not done, and why" }
                     ul.list { @for action in &report.actions_not_taken { li { (prose_with_commands(action)) } } }
                 }
             }
@@ -153,7 +153,7 @@ fn content(request: &PageRequest, incident: &IncidentTimeline) -> Html {
                     h2 { "Fence certificate" }
                     p {
                         (prose_with_commands(&format!(
-                            "To save the records with their hashes, run `palisade audit export {} --out FILE` on the host that decided.",
+                            "To export these records with their hashes, run `palisade audit export {} --out FILE` on the host that made the decision.",
                             report.host
                         )))
                     }
@@ -180,7 +180,7 @@ fn timeline(request: &PageRequest, report: &IncidentReport) -> Html {
     };
     let rows: Vec<_> = report.timeline.iter().map(row).collect();
     let columns =
-        [Column::numeric("Seconds"), Column::numeric("Later"), Column::text("Record"), Column::text("What")];
+        [Column::numeric("Seconds"), Column::numeric("Delta"), Column::text("Record"), Column::text("Event")];
     let main_steps = report.timeline.iter().filter(|step| step.importance >= MIN_MAIN_STEP_IMPORTANCE);
     html! {
         section {
@@ -194,7 +194,7 @@ fn timeline(request: &PageRequest, report: &IncidentReport) -> Html {
                 }
             }
             details {
-                summary { "All records: " (rows.len()) }
+                summary { "All records (" (rows.len()) ")" }
                 (styled_table("Timeline", TableStyle::Log, &columns, &rows))
             }
         }
@@ -210,7 +210,7 @@ fn milestone_chart(milestones: &[Milestone]) -> Html {
         [0].into_iter().chain(milestones.iter().map(|milestone| milestone.since_last_contact_ms));
     html! {
         @if !milestones.is_empty() {
-            ol.fall.card aria-label="What took how long" {
+            ol.fall.card aria-label="Duration of each phase" {
                 @for (milestone, start_ms) in milestones.iter().zip(start_offsets) {
                     li {
                         b { (decimal_seconds(milestone.since_last_contact_ms)) " s" }
@@ -251,7 +251,7 @@ pub(super) fn link(request: &PageRequest, incident: &IncidentTimeline) -> Html {
 /// Renders a table of incidents, leaving out the columns that would be empty in every row.
 fn incident_table(request: &PageRequest, name: &str, incidents: &[&IncidentTimeline]) -> Html {
     let facts_by_incident: Vec<_> = incidents.iter().map(|incident| facts(incident)).collect();
-    let Some(first_facts) = facts_by_incident.first() else { return html! { p.quiet { "None is known" } } };
+    let Some(first_facts) = facts_by_incident.first() else { return html! { p.quiet { "None recorded." } } };
     let used_labels: BTreeSet<&str> = facts_by_incident
         .iter()
         .flatten()
@@ -259,7 +259,7 @@ fn incident_table(request: &PageRequest, name: &str, incidents: &[&IncidentTimel
         .map(|(label, _)| *label)
         .collect();
 
-    let mut columns = vec!["What"];
+    let mut columns = vec!["Event"];
     columns.extend(first_facts.iter().map(|(label, _)| *label).filter(|label| used_labels.contains(label)));
     let mut rows = Vec::new();
     for (incident, facts) in incidents.iter().zip(facts_by_incident) {

@@ -37,7 +37,7 @@ pub(super) fn form(address: &PageAddress, error: Option<&str>) -> Response {
             }
             form.card method="post" action=(submit_url) {
                 label for="token" { "Token" }
-                p.hint #hint { (prose_with_commands("Root makes a token with `palisade web token NAME`")) }
+                p.hint #hint { (prose_with_commands("To create a token, run `palisade web token NAME` as root on this host.")) }
                 input #token name="token" type="password" required autofocus
                     autocomplete="current-password" aria-describedby="hint";
                 div.act { button { "Log in" } }

@@ -50,7 +50,7 @@ pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError>
 /// Renders the orders that are awaiting approval or still in progress.
 pub(super) fn open_orders(request: &PageRequest) -> Html {
     let items = order_list_items(request, |order| order.outcome == OrderOutcome::Pending);
-    html! { @if !is_empty(&items) { section { h2 { "Open actions" } ul.list { (items) } } } }
+    html! { @if !is_empty(&items) { section { h2 { "Pending actions" } ul.list { (items) } } } }
 }
 
 /// Renders a list item for each order in the store that is for the selected cluster and matches `filter`.
@@ -210,7 +210,7 @@ fn order_facts(view: &ClusterView<'_>, tracked: &TrackedOrder) -> Html {
                 }
             }
             dt { "Started" } dd { (author_and_time(tracked)) }
-            @if order.kind.has_duration { dt { "For" } dd { (format_duration(order.duration_ms)) } }
+            @if order.kind.has_duration { dt { "Duration" } dd { (format_duration(order.duration_ms)) } }
             dt { "Reason" } dd { (order.reason) }
         }
     }
@@ -225,7 +225,7 @@ fn follow_up_section(request: &PageRequest, tracked: &TrackedOrder) -> Html {
         })
         .collect();
     html! {
-        @if !rows.is_empty() { section { h2 { "Steps" } (table("Steps", &["Time", "Host", "What"], &rows)) } }
+        @if !rows.is_empty() { section { h2 { "Steps" } (table("Steps", &["Time", "Host", "Event"], &rows)) } }
     }
 }
 
@@ -281,12 +281,12 @@ fn plan_answer_buttons(request: &PageRequest, view: &ClusterView<'_>, tracked: &
 fn subject_link(request: &PageRequest, tracked: &TrackedOrder) -> Html {
     let name = url_encode(&tracked.order.subject);
     let (path, label) = match tracked.order.kind.subject_kind() {
-        _ if tracked.order.kind.is_drill() => ("/drills".to_owned(), "To the drills"),
-        SubjectKind::Plan if !request.app.source.is_fleet() => (format!("/plans/{name}"), "To the plan"),
-        SubjectKind::Host => (format!("/hosts/{name}"), "To the host"),
-        SubjectKind::Workload => (format!("/workloads/{name}"), "To the workload"),
+        _ if tracked.order.kind.is_drill() => ("/drills".to_owned(), "Go to the drills"),
+        SubjectKind::Plan if !request.app.source.is_fleet() => (format!("/plans/{name}"), "Go to the plan"),
+        SubjectKind::Host => (format!("/hosts/{name}"), "Go to the host"),
+        SubjectKind::Workload => (format!("/workloads/{name}"), "Go to the workload"),
         SubjectKind::Plan | SubjectKind::Site | SubjectKind::Backup | SubjectKind::Nothing => {
-            ("/".to_owned(), "To the cluster")
+            ("/".to_owned(), "Go to the overview")
         }
     };
     html! { p { a href=(request.link(&path)) { (label) } } }
@@ -294,7 +294,7 @@ fn subject_link(request: &PageRequest, tracked: &TrackedOrder) -> Html {
 
 fn outcome_label(outcome: OrderOutcome) -> Html {
     match outcome {
-        OrderOutcome::Pending => state_label(HealthState::Planned, "under way"),
+        OrderOutcome::Pending => state_label(HealthState::Planned, "in progress"),
         OrderOutcome::Done => state_label(HealthState::Healthy, "done"),
         OrderOutcome::Failed => state_label(HealthState::Down, "failed"),
     }
@@ -302,7 +302,7 @@ fn outcome_label(outcome: OrderOutcome) -> Html {
 
 fn stage_label(stage: OrderStage) -> Html {
     match stage {
-        OrderStage::AwaitingApproval => state_label(HealthState::Alarm, "waits for a second operator"),
+        OrderStage::AwaitingApproval => state_label(HealthState::Alarm, "waiting for a second operator"),
         OrderStage::Sent => state_label(HealthState::Planned, "sent"),
         OrderStage::Accepted => state_label(HealthState::Healthy, "accepted"),
         OrderStage::Rejected => state_label(HealthState::Down, "rejected"),

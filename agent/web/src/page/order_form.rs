@@ -29,8 +29,7 @@ const DEFAULT_DURATION: &str = "1h";
 /// the browser would scroll past the preview.
 const MAX_SENTENCES_WITH_AUTOFOCUS: usize = 8;
 
-pub(super) const PREVIEW_CHANGED_MESSAGE: &str =
-    "Nothing was done, because the consequences have changed since you read them. Read them again.";
+pub(super) const PREVIEW_CHANGED_MESSAGE: &str = "Nothing was done, because the consequences have changed since the page was loaded. Review them, and confirm again.";
 
 /// The fields of the form. The query of a link to the form has a subset of them.
 #[derive(Default, Deserialize)]
@@ -90,7 +89,7 @@ impl OrderForm {
         let duration_ms = match self.duration.trim() {
             "" => 0,
             text => parse_duration(text).map(|duration| duration.0).ok_or_else(|| {
-                format!("`{text}` is not a valid length of time. Write it like 30min or 2h")
+                format!("`{text}` is not a valid duration. Use a value such as 30min or 2h")
             })?,
         };
         if self.order == OrderKind::Confirm.name {
@@ -98,7 +97,7 @@ impl OrderForm {
                 self.typed_host_name.trim() == self.subject && check_reason(&self.operator_checks).is_ok();
             if !is_complete {
                 return Err(format!(
-                    "Nothing was done. Say what you have checked, and type the name `{}`",
+                    "Nothing was done. Describe how you verified that the host is off, and type the name `{}`",
                     self.subject
                 ));
             }
@@ -253,7 +252,7 @@ async fn confirmation_page(
                         @else { (input_fields(&order, values, &preview, error)) }
                         div.act {
                             button.down[preview.is_dangerous()] { (mark_up_timestamps(&title)) } " "
-                            a href=(request.link("/")) { "Do nothing" }
+                            a href=(request.link("/")) { "Cancel" }
                         }
                     }
                 }
@@ -285,7 +284,7 @@ pub(super) fn warnings(preview: &OrderPreview) -> Html {
 
 pub(super) fn consequences(preview: &OrderPreview) -> Html {
     html! {
-        @for (title, sentences) in [("What is lost", &preview.protection_losses), ("What happens", &preview.consequences)] {
+        @for (title, sentences) in [("Protection you lose", &preview.protection_losses), ("What will happen", &preview.consequences)] {
             @if !sentences.is_empty() {
                 section {
                     h2 { (title) }
@@ -321,26 +320,26 @@ fn input_fields(
     let should_focus_reason = is_preview_short && error.is_none() && order.kind != OrderKind::Confirm;
     html! {
         @if order.kind == OrderKind::Confirm {
-            label for="checked" { "What have you checked?" }
-            p.hint #checks { "Such as: both power cords are out." }
+            label for="checked" { "How did you verify that the host is off?" }
+            p.hint #checks { "For example: both power cords are unplugged." }
             input #checked name="checked" value=(values.operator_checks) required maxlength=(REASON_CHARS_MAX)
                 autocomplete="off" aria-describedby="checks";
-            label for="even_if_on" { "If a power device reports on" }
-            p.hint #power { "A PDU also reports on after the power cords are pulled. The audit log records an override." }
+            label for="even_if_on" { "If a fence device reports that the power is on" }
+            p.hint #power { "A PDU outlet stays on even if the host's power cords are unplugged. An override is recorded in the audit log." }
             select #even_if_on name="even_if_on" aria-describedby="power" {
                 option value="false" { "Reject this action" }
                 option value="true" selected[values.even_if_on] { "Confirm anyway (--even-if-on)" }
             }
-            label for="typed" { "Type the name of the host" }
+            label for="typed" { "Type the host name to confirm" }
             input #typed name="typed" required autocomplete="off" autocapitalize="none" spellcheck="false";
         }
         @if order.kind.has_duration {
-            label for="length" { "For how long" }
-            p.hint { "The text above assumes " (DEFAULT_DURATION) "." }
+            label for="length" { "Duration" }
+            p.hint { "The preview above assumes " (DEFAULT_DURATION) "." }
             input #length name="length" value=(values.duration) required autocomplete="off";
         }
         label for="reason" { "Reason" @if !preview.is_dangerous() { " (optional)" } }
-        p.hint #hint { "The audit log keeps it, with your name and the time." }
+        p.hint #hint { "Recorded in the audit log, with your name and the time." }
         input #reason name="reason" value=(values.reason) required[preview.is_dangerous()] autofocus[should_focus_reason]
             maxlength=(REASON_CHARS_MAX) autocomplete="off" aria-describedby="hint";
     }
@@ -362,7 +361,7 @@ fn signed_order_fields(view: &ClusterView<'_>, order: &UnresolvedOrder, values: 
     html! {
         label for="signed" { "Signed command" }
         p.hint #hint {
-            "Hosts accept only signed commands from the broker. Run this command where your key is, and paste its output: "
+            "Hosts accept only signed commands from the broker. Run this command on the machine that has your key, and paste its output: "
             code.cmd {
                 "palisade order make " (kind_and_subject.trim()) " --cluster " (view.name) " --to " (recipient)
                 (duration_option) (at_option) (question_option) " --reason TEXT --key FILE"

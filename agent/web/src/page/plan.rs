@@ -42,7 +42,7 @@ fn list_content(request: &PageRequest, view: &ClusterView<'_>) -> Html {
                 p { (prose_with_commands("For all plans, run `palisade plan list` on a host.")) }
             }
         }
-        @if !rows.is_empty() { section.card { (table("Plans", &["Plan", "State", "For", "Last run"], &rows)) } }
+        @if !rows.is_empty() { section.card { (table("Plans", &["Plan", "State", "Purpose", "Last run"], &rows)) } }
     }
 }
 
@@ -68,7 +68,7 @@ fn run_facts(view: &ClusterView<'_>, run: &PlanRun) -> Html {
             dt { "Run " (run.number) }
             dd {
                 "by " (prose_with_commands(&run.ordered_by)) " at " (date_time_from_ms(run.began_ms))
-                ", with the reason “" (run.reason) "”"
+                ". Reason: “" (run.reason) "”"
             }
             @if let Some(point) = &run.restore_point { dt { "Restores" } dd { (prose_with_commands(&point.describe())) } }
         }
@@ -127,7 +127,7 @@ pub(crate) fn steps(plan: &PrintablePlan, cluster: &str, run: Option<&PlanRun>, 
     html! {
         section.verdict { h1 { "Plan " (plan.name) " of " (cluster) } p { (plan.purpose) } (introduction) }
         section.card {
-            h2 { "Steps " small { "with the commands that do them by hand, as root" } }
+            h2 { "Steps " small { "with the commands to run them manually, as root" } }
             ol.steps aria-label="Steps" {
                 @for (index, step) in plan.steps.iter().enumerate() {
                     // A result is shown only if the step has not been edited since the run.
@@ -144,7 +144,7 @@ pub(crate) fn steps(plan: &PrintablePlan, cluster: &str, run: Option<&PlanRun>, 
                             }
                             @let commands = [
                                 ("", &step.command),
-                                ("It is done if this succeeds: ", &step.done_check_command),
+                                ("To check that it is done: ", &step.done_check_command),
                                 ("To undo it: ", &step.undo_command),
                             ];
                             @for (caption, command) in commands {

@@ -101,7 +101,7 @@ pub(super) fn section(request: &PageRequest, view: &ClusterView<'_>, status: &St
         status.workloads.iter().filter(|workload| view.outage_rating(workload).is_none()).count();
     let subtitle = html! {
         @if status.quorate { (running_count) " of " (status.workloads.len()) " workloads running" }
-        @else { "unknown without a quorum" }
+        @else { "unknown without quorum" }
     };
     let unread_hosts = view.cluster.journal_history.unread_hosts(status);
     html! {
@@ -132,10 +132,10 @@ fn workload_tables(columns: &[&str], mut rows: Vec<WorkloadRow>) -> Html {
         @if !collapsed.is_empty() {
             details {
                 summary {
-                    @if unhealthy_count > MAX_VISIBLE_ROWS { "Further workloads: " } @else { "Workloads that are well: " }
+                    @if unhealthy_count > MAX_VISIBLE_ROWS { "More workloads: " } @else { "Healthy workloads: " }
                     (collapsed.len())
                 }
-                (table("Protection of further workloads", columns, collapsed))
+                (table("Protection of the remaining workloads", columns, collapsed))
             }
         }
     }

@@ -68,7 +68,7 @@ fn backup_choices(title: &str, backups: &[&ListedBackup]) -> Html {
         ]
     };
     let rows: Vec<_> = backups.iter().map(row).collect();
-    table(title, &["Made", "Restore tested", "Snapshot"], &rows)
+    table(title, &["Created", "Restore tested", "Snapshot"], &rows)
 }
 
 /// Returns the title and the content of the form.
@@ -102,22 +102,22 @@ pub(super) fn form(
     let main = html! {
         section.verdict {
             h1 { (title) }
-            p { "Choose a time before the damage. The newest data also has the last mistake, such as a DELETE. Nothing changes before you confirm it on the next page." }
+            p { "Choose a time before the damage occurred. The newest data may already contain the mistake, such as a DELETE. Nothing changes until you confirm on the next page." }
         }
         div.grid {
             form method="get" action=(request.address.link_to("/orders/new")) {
                 (hidden_fields)
                 label for="at" { "Time" }
                 p.hint #hint {
-                    (prose_with_commands("Such as `2026-12-24 14:30 UTC` or `10 min ago`. "))
-                    span #zone { "A time without a zone is in the zone of this server. " }
-                    (prose_with_commands("You can also write `newest`, or `snapshot ID`."))
+                    (prose_with_commands("For example, `2026-12-24 14:30 UTC` or `10 min ago`. "))
+                    span #zone { "A time without a zone is taken as this server's local time. " }
+                    (prose_with_commands("You can also enter `newest`, or `snapshot ID`."))
                 }
                 @if let Some(message) = error_message { (super::order_form::rejection_notice(message)) }
                 input #at name="at" value=(input_text) required autofocus maxlength=(restore_point::INPUT_BYTES_MAX) autocomplete="off"
                     aria-invalid=[error_message.is_some().then_some("true")]
                     aria-describedby={ "hint" @if error_message.is_some() { " fault" } };
-                div.act { button { "Continue" } " " a href=(request.link("/")) { "Do nothing" } }
+                div.act { button { "Continue" } " " a href=(request.link("/")) { "Cancel" } }
             }
             @if !backups.is_empty() {
                 form method="get" action=(request.address.link_to("/orders/new")) {
@@ -125,7 +125,7 @@ pub(super) fn form(
                     h2 { "Or choose a backup" }
                     (backup_choices("Backups", newest))
                     @if !older.is_empty() {
-                        details { summary { (older.len()) " older ones" } (backup_choices("Older backups", older)) }
+                        details { summary { (older.len()) " older" } (backup_choices("Older backups", older)) }
                     }
                 }
             }

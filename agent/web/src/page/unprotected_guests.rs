@@ -43,7 +43,7 @@ pub(super) fn section(
     html! {
         @if !rows.is_empty() {
             section #unprotected {
-                h2 { "Unprotected VMs " small { "stop with their host" } }
+                h2 { "Unprotected VMs " small { "are not restarted if their host fails" } }
                 (table("Unprotected VMs", &["Host", "State", "VMs"], &rows))
                 @if has_unignored_guests {
                     p { (prose_with_commands("To protect them, run `palisade guest add --all`. If a VM is meant to be unprotected, run `palisade guest ignore NAME`.")) }

@@ -60,7 +60,7 @@ fn title_and_content(
             (backups::section(request, view, scope))
             (restore_point_sections(request, view, scope))
             @if request.app.source.is_fleet() {
-                p { "The web UI of each host has the outages of " (name) ", and can move it and back it up." }
+                p { "To see the outages of " (name) ", move it or back it up, open the web UI on one of the cluster's hosts." }
             } @else {
                 (outage_sections(view, workload, &view.cluster.journal_history.unread_hosts(report.status())))
             }
@@ -84,7 +84,7 @@ fn headline(view: &ClusterView<'_>, status: &Status, workload: &WorkloadStatus) 
     } else if workload.unmanaged_remaining_ms.is_some() {
         rating(HealthState::Planned, format!("{name} is unmanaged"))
     } else if let Some(host) = running_host {
-        rating(HealthState::Healthy, format!("{name} runs on {host}"))
+        rating(HealthState::Healthy, format!("{name} is running on {host}"))
     } else if let Some(host) = host_in_fence_delay(status, workload) {
         rating(
             HealthState::Alarm,
@@ -113,16 +113,16 @@ fn overview_section(request: &PageRequest, view: &ClusterView<'_>, workload: &Wo
                 @for address in &workload.addresses {
                     dt { "Virtual IP" } dd { (address.ip) @if let Some(site) = &address.site { " at " (site) } }
                 }
-                @if let Some(inventory) = inventory { dt { "Its hosts" } dd { (join_names(&inventory.hosts, "none")) } }
+                @if let Some(inventory) = inventory { dt { "Allowed hosts" } dd { (join_names(&inventory.hosts, "none")) } }
                 @if let Some(host) = workload.running_host() {
                     @let location = html! {
                         (request.host_link(host))
                         @if let Some(ms) = workload.running_for_ms { ", for " (format_whole_duration(ms)) }
                     };
-                    dt { "Runs on" } dd { (value_with_freshness(view.is_fresh(), &location)) }
+                    dt { "Running on" } dd { (value_with_freshness(view.is_fresh(), &location)) }
                 }
                 @if let Some(migration) = migration {
-                    dt { "Migrates to" }
+                    dt { "Migrating to" }
                     dd { (migration.target_host) " " (progress_bar(ByteProgress::from_migration(migration))) }
                 }
             }
@@ -162,7 +162,7 @@ fn replica_table(request: &PageRequest, view: &ClusterView<'_>, workload: &Workl
     };
     let rows: Vec<_> =
         workload.replication.iter().flat_map(|replication| &replication.replicas).map(row).collect();
-    titled_table("Replication", &["Host", "State", "Lag", "Remarks"], &rows)
+    titled_table("Replication", &["Host", "State", "Lag", "Notes"], &rows)
 }
 
 /// Renders a section for each backup in `scope`, with the snapshots that can be restored.
@@ -180,7 +180,7 @@ fn restore_point_sections(request: &PageRequest, view: &ClusterView<'_>, scope: 
                     (snapshot_table(request, view, backup.name, newest))
                     @if !older.is_empty() {
                         details {
-                            summary { (older.len()) " older ones" }
+                            summary { (older.len()) " older" }
                             (snapshot_table(request, view, backup.name, older))
                         }
                     }
@@ -215,8 +215,8 @@ fn snapshot_table(
         ]
     };
     let rows: Vec<_> = snapshots.iter().map(row).collect();
-    let columns = ["Made", "Restore tested", "Snapshot"].map(Column::text);
-    styled_table(&format!("Backups {backup_name} to restore"), TableStyle::Plain, &columns, &rows)
+    let columns = ["Created", "Restore tested", "Snapshot"].map(Column::text);
+    styled_table(&format!("Restore points of {backup_name}"), TableStyle::Plain, &columns, &rows)
 }
 
 /// Renders the availability charts and the list of outages. `unread_hosts` are those whose audit log is
@@ -243,8 +243,8 @@ fn outage_sections(view: &ClusterView<'_>, workload: &WorkloadStatus, unread_hos
         }
         @if !rows.is_empty() {
             section {
-                h2 { "Outages " small { "and the last planned interruptions" } }
-                (table("Outages", &["Began", "Lasted", "Kind", "Why"], &rows))
+                h2 { "Outages " small { "and recent planned downtime" } }
+                (table("Outages", &["Started", "Duration", "Type", "Cause"], &rows))
             }
         }
     }

@@ -270,7 +270,7 @@ impl<'a> BrokerListener<'a> {
         let mut clusters = lock(&self.app.clusters);
         if clusters.omission_reason.is_none() {
             let reason = format!(
-                "Some clusters are not shown, such as {cluster}, because their reports need more than {} MiB. Divide the clusters between several brokers, and restart palisade-web",
+                "Some clusters are not shown, such as {cluster}, because their reports need more than {} MiB. Split the clusters across several brokers, and restart palisade-web",
                 limit_bytes >> 20
             );
             tracing::warn!("{reason}");

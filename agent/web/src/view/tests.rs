@@ -60,17 +60,17 @@ fn the_verdict_is_the_worst_problem_in_the_fresh_reports() {
         (
             "a member is silent",
             vec![healthy("a", 1), healthy("b", 30), healthy("c", 1)],
-            "Alarm: b does not report",
+            "Alarm: b is not reporting",
             "a",
         ),
         (
             "a member has never reported",
             vec![healthy("a", 1), healthy("b", 1)],
-            "Alarm: c does not report",
+            "Alarm: c is not reporting",
             "a",
         ),
         (
-            "an alarm on another host is told once",
+            "an alarm on another host is reported once",
             vec![
                 (b_needs_attention, 1),
                 (status_with_alarm("b", AlarmCode::JournalFailed), 5),
