@@ -6,8 +6,8 @@ import http from "node:http";
 import net from "node:net";
 
 import {
-  address, agent, api, card, choose, enter, errors, figure, give, inspect, isUnknown, logIn, loggedIn, read, serverMemory, serverPid, shell, shown,
-  shows, tabTo, timed, visitor,
+  address, agent, api, card, choose, chooseInList, enter, errors, figure, give, inspect, isUnknown, logIn, loggedIn, read, serverMemory, serverPid,
+  shell, shown, shows, tabTo, timed, visitor,
 } from "./helpers.mjs";
 import { overview } from "./overview.mjs";
 import { restores } from "./restores.mjs";
@@ -204,7 +204,7 @@ const acts = {
     const tab = await loggedIn("carl");
     await enter(tab, "th a:text-is('db')");
     await shows(tab, ".offers", /^Drill a crash$/);
-    await choose(tab, "db", "Drill a crash");
+    await chooseInList(tab, "Drills", "Workload db", "Drill a crash");
     await give(tab, "audit");
     await enter(tab, "nav a:text('Drills')");
     await enter(tab, "a:text('Drill 1')");
@@ -222,8 +222,11 @@ const acts = {
     await shows(page, "dd", "<b>new disk</b>");
     await shows(page, "table", "db is stopped");
     await inspect(page);
-    await withoutScript.click("nav a:text('Actions')");
-    await shows(withoutScript, "main", "You can take no action");
+    await withoutScript.click("nav a:text('Audit log')");
+    await shows(withoutScript, "li", /Stop db.*by anna/);
+    await withoutScript.click("nav a:text('Overview')");
+    await shows(withoutScript, "h2", "Hosts");
+    assert.equal(await withoutScript.locator("a[href*='orders/new']").count(), 0);
   },
 
   // The order waits on b, and bert has a token only for the page of a.
@@ -279,13 +282,13 @@ const acts = {
     await inspect(page);
     await choose(page, "c", "Undrain");
     await give(page, "");
-    await page.goto(`${address}orders/new?order=plan-run+power-down`);
+    await chooseInList(page, "Plans", "power-down", "Run the plan");
     await shows(page, ".verdict.alarm", "shuts down all hosts");
     await page.locator("button.down").waitFor();
   },
 
   async "restores-in-five-clicks"() {
-    await choose(page, "db", "Back up db now");
+    await chooseInList(page, "Backups", "db", "Back up now");
     await give(page, "");
     await page.goto(`${address}workloads/db`);
     await page.locator("a:text('Restore monday')").waitFor();
@@ -296,7 +299,7 @@ const acts = {
     await page.click("th a:text-is('db')");
     await page.locator("a:text('Restore monday')").waitFor();
     await inspect(page);
-    await page.click("a:text('Restore db to a time')");
+    await page.click("a:text-is('Restore…')");
     await page.locator("#at:focus").waitFor();
     await page.locator("button:text('Choose tuesday')").waitFor();
     await page.keyboard.type("2024-01-02 13:00 UTC");

@@ -16,7 +16,6 @@ const followed = new Set();
 // tests/page/demo.mjs presses this one after it has pulled a cord.
 const pressed = new Set(["Confirm that X is off…"]);
 const kindOf = (words) => words.replace(/\b([abc]|web|shop)\b/g, "X");
-const ACTIONS = "orders";
 
 async function open(path, words) {
   await page.goto(`${address}${path}`);
@@ -134,12 +133,12 @@ const acts = {
   async "ends a drill"() {
     await open("hosts/b", "Drill a host failure");
     await page.locator("#result").waitFor();
-    await press(ACTIONS, "End the drill");
+    await press("drills", "End the drill");
     await answers();
   },
 
   async "disarms fencing, and mutes notifications"() {
-    for (const words of ["Disarm fencing", "Arm fencing", "Mute notifications", "Unmute notifications"]) await press(ACTIONS, words);
+    for (const words of ["Disarm fencing", "Arm fencing", "Mute notifications", "Unmute notifications"]) await press("", words);
     await answers();
   },
 

@@ -98,9 +98,16 @@ const card = (host) => `.host:has(h3 a:text-is('${host}'))`;
 
 // Chooses an order by the keyboard alone, from the first page up to the one that asks. Without a subject, it is about the cluster.
 async function choose(tab, subject, words) {
-  await enter(tab, `nav a:text('${subject ? "Overview" : "Actions"}')`);
+  await enter(tab, "nav a:text('Overview')");
   if (subject) await enter(tab, `:is(th, h3) a:text-is('${subject}')`);
   await enter(tab, `.offers a:text-is('${words}')`);
+  await shows(tab, "h1", /\?$/);
+}
+
+// Like `choose`, but from the list under a tab, in the row whose heading contains `subject`.
+async function chooseInList(tab, list, subject, words) {
+  await enter(tab, `nav a:text('${list}')`);
+  await enter(tab, `tr:has(th:has-text('${subject}')) .offers a:text-is('${words}')`);
   await shows(tab, "h1", /\?$/);
 }
 
@@ -140,5 +147,5 @@ async function shown() {
 
 export {
   shell, read, figure, serverPid, serverMemory, agent, address, errors, visitor, shown,
-  shows, tabTo, enter, logIn, loggedIn, api, inspect, tour, card, choose, give, isUnknown, timed,
+  shows, tabTo, enter, logIn, loggedIn, api, inspect, tour, card, choose, chooseInList, give, isUnknown, timed,
 };

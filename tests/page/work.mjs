@@ -16,8 +16,8 @@ export const work = {
     fs.writeFileSync("/srv/anna", shell("palisade web revoke anna >&2 && palisade web token anna --role admin"));
     page = await loggedIn("anna");
     await shows(page, ".verdict.well", "All is well");
-    await order("files", "Back up files now", "before the update");
-    await order("files", "Test the restore of files", "monthly check");
+    await order("files", "Back up now", "before the update");
+    await order("files", "Test restore", "monthly check");
     await order("shop", "Move to b", "new memory for a");
     await order("shop", "Fail back shop to a", "a is back");
     await choose(page, "c", "Start maintenance");

@@ -10,7 +10,7 @@ use palisade_client::verdict::Problem;
 use palisade_config::OrderKind;
 use palisade_config::order::SubjectKind;
 
-use crate::view::{ClusterView, ViewScope};
+use crate::view::{ClusterView, ReportedBackup, ViewScope};
 
 /// A host must have been silent for longer than this before an operator may confirm that it is off. A host
 /// that was heard from more recently may be in the process of joining the cluster.
@@ -67,7 +67,6 @@ impl OfferedOrder {
 pub(crate) fn for_host(view: &ClusterView<'_>, host: &HostStatus) -> Vec<OfferedOrder> {
     let is_member = host.state == HostState::Member;
     let is_in_maintenance = host.maintenance_remaining_ms.is_some();
-    let has_single_link = view.cluster.inventory.link_counts.get(&host.name) == Some(&1);
 
     let mut offers = Vec::from_iter(confirm_off_order(view, host));
     let failbacks = failback_orders(view).into_iter().filter(|failback| failback.target_host == host.name);
@@ -91,13 +90,19 @@ pub(crate) fn for_host(view: &ClusterView<'_>, host: &HostStatus) -> Vec<Offered
             offer(OrderKind::Fence, "Fence");
         }
     }
-    if is_member {
-        offer(OrderKind::DrillHost, "Drill a host failure");
-        // This drill (a deliberately injected fault) cuts a heartbeat link. Cutting a host's only link would
-        // get the host fenced.
-        if !has_single_link {
-            offer(OrderKind::DrillLink, "Drill a link failure");
-        }
+    offers.extend(host_drills(view, host));
+    offers
+}
+
+/// Returns the drills (deliberately injected faults) that can be run on a host.
+pub(crate) fn host_drills(view: &ClusterView<'_>, host: &HostStatus) -> Vec<OfferedOrder> {
+    if host.state != HostState::Member {
+        return Vec::new();
+    }
+    let mut offers = vec![OfferedOrder::new(OrderKind::DrillHost, &host.name, "Drill a host failure")];
+    // This drill cuts a heartbeat link. Cutting a host's only link would get the host fenced.
+    if view.cluster.inventory.link_counts.get(&host.name) != Some(&1) {
+        offers.push(OfferedOrder::new(OrderKind::DrillLink, &host.name, "Drill a link failure"));
     }
     offers
 }
@@ -200,13 +205,19 @@ pub(crate) fn for_workload(view: &ClusterView<'_>, workload: &WorkloadStatus) ->
     if workload.should_run() {
         offers.push(OfferedOrder::new(OrderKind::Stop, name, "Stop"));
     }
-    if is_running {
-        if can_be_unmanaged(view, workload) {
-            offers.push(OfferedOrder::new(OrderKind::Unmanage, name, "Unmanage"));
-        }
-        offers.push(OfferedOrder::new(OrderKind::DrillWorkload, name, "Drill a crash"));
+    if is_running && can_be_unmanaged(view, workload) {
+        offers.push(OfferedOrder::new(OrderKind::Unmanage, name, "Unmanage"));
     }
+    offers.extend(workload_drill(workload));
     offers
+}
+
+/// Offers to drill the crash of a workload that is running and managed.
+pub(crate) fn workload_drill(workload: &WorkloadStatus) -> Option<OfferedOrder> {
+    if workload.running_host().is_none() || workload.unmanaged_remaining_ms.is_some() {
+        return None;
+    }
+    Some(OfferedOrder::new(OrderKind::DrillWorkload, &workload.name, "Drill a crash"))
 }
 
 /// Returns a move to each host that could take over a running workload.
@@ -230,32 +241,33 @@ fn can_be_unmanaged(view: &ClusterView<'_>, workload: &WorkloadStatus) -> bool {
     workload.replication.is_none() || uses_drbd
 }
 
-/// Returns the orders for the backups of a host or a workload.
-pub(crate) fn for_backups(view: &ClusterView<'_>, scope: ViewScope<'_>) -> Vec<OfferedOrder> {
+/// Returns the orders for one backup. A restore replaces a workload's data wherever it runs, so it is not
+/// offered in the scope of a host.
+pub(crate) fn for_backup(
+    view: &ClusterView<'_>,
+    backup: &ReportedBackup<'_>,
+    scope: ViewScope<'_>,
+) -> Vec<OfferedOrder> {
     let mut offers = Vec::new();
-    for backup in view.backups().iter().filter(|backup| scope.contains_backup(backup)) {
-        let name = backup.name;
-        if backup.is_assigned {
-            let job_order =
-                |kind, label| OfferedOrder::new(kind, name, label).with_target_host(&backup.report.host);
-            offers.push(job_order(OrderKind::BackUp, format!("Back up {name} now")));
-            if backup.restore_test_job.is_some() {
-                offers.push(job_order(OrderKind::Prove, format!("Test the restore of {name}")));
-            }
+    if backup.is_assigned {
+        let job_order =
+            |kind, label| OfferedOrder::new(kind, backup.name, label).with_target_host(&backup.report.host);
+        offers.push(job_order(OrderKind::BackUp, "Back up now"));
+        if backup.restore_test_job.is_some() {
+            offers.push(job_order(OrderKind::Prove, "Test restore"));
         }
-        let restore_plan = format!("restore-{name}");
-        if matches!(scope, ViewScope::Workload(_)) && view.plan(&restore_plan).is_ok() {
-            offers.push(OfferedOrder::new(
-                OrderKind::PlanRun,
-                &restore_plan,
-                format!("Restore {name} to a time"),
-            ));
-        }
+    }
+    let restore_plan = format!("restore-{}", backup.name);
+    if backup.backup_job.workload.is_some()
+        && !matches!(scope, ViewScope::Host(_))
+        && view.plan(&restore_plan).is_ok()
+    {
+        offers.push(OfferedOrder::new(OrderKind::PlanRun, &restore_plan, "Restore…"));
     }
     offers
 }
 
-/// Returns the orders for the cluster as a whole and for each of its sites.
+/// Returns the orders that switch fencing and notifications off and on for the whole cluster.
 pub(crate) fn for_cluster(status: &Status) -> Vec<OfferedOrder> {
     let mut offers = Vec::new();
     let mut offer = |kind, label| offers.push(OfferedOrder::new(kind, "", label));
@@ -267,20 +279,33 @@ pub(crate) fn for_cluster(status: &Status) -> Vec<OfferedOrder> {
     if status.notes.iter().any(|note| note.state == NoteState::Muted) {
         offer(OrderKind::Unmute, "Unmute notifications");
     }
-    if status.newest_drill().is_some_and(|drill| drill.runs_on.is_some() || drill.alarm.is_some()) {
-        offer(OrderKind::DrillStop, "End the drill");
-    }
+    offers
+}
 
-    for site in status.sites.iter().map(|site| &site.name) {
-        let mut offer = |kind, label| offers.push(OfferedOrder::new(kind, site, label));
-        offer(OrderKind::SiteAway, format!("Move workloads off site {site}"));
-        if status.hosts_at(site).any(|host| host.drained) {
-            offer(OrderKind::SiteBack, format!("Let site {site} run workloads"));
-        }
-        offer(OrderKind::DrillSite, format!("Drill a switchover from site {site}"));
-        offer(OrderKind::DrillSiteCut, format!("Drill a link failure to site {site}"));
+/// Returns the orders that drain and undrain a site.
+pub(crate) fn for_site(status: &Status, site: &str) -> Vec<OfferedOrder> {
+    let mut offers =
+        vec![OfferedOrder::new(OrderKind::SiteAway, site, format!("Move workloads off site {site}"))];
+    if status.hosts_at(site).any(|host| host.drained) {
+        offers.push(OfferedOrder::new(OrderKind::SiteBack, site, format!("Let site {site} run workloads")));
     }
     offers
+}
+
+pub(crate) fn site_drills(site: &str) -> Vec<OfferedOrder> {
+    vec![
+        OfferedOrder::new(OrderKind::DrillSite, site, "Drill a switchover"),
+        OfferedOrder::new(OrderKind::DrillSiteCut, site, "Drill a site link failure"),
+    ]
+}
+
+/// Offers to end the newest drill if it is still running, or has raised an alarm.
+pub(crate) fn drill_stop(status: &Status) -> Option<OfferedOrder> {
+    let drill = status.newest_drill()?;
+    if drill.runs_on.is_none() && drill.alarm.is_none() {
+        return None;
+    }
+    Some(OfferedOrder::new(OrderKind::DrillStop, "", "End the drill"))
 }
 
 #[cfg(test)]

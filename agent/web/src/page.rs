@@ -116,12 +116,12 @@ impl FromRequestParts<Arc<App>> for PageRequest {
 enum Tab {
     Overview,
     /// A page that has no entry in the navigation bar.
-    HostOrWorkload,
+    Unlisted,
     Incidents,
     Backups,
     Drills,
     Plans,
-    Orders,
+    AuditLog,
 }
 
 struct Page {
@@ -161,14 +161,18 @@ impl PageRequest {
         let clusters = lock(&self.app.clusters);
         let view = clusters.view(self.cluster.as_deref(), Instant::now())?;
         let (title, main) = content(&view, clusters.source_error.as_deref())?;
-        let tabs = [
+        let mut tabs = vec![
             (Tab::Overview, "/", "Overview"),
             (Tab::Incidents, "/incidents", "Incidents"),
             (Tab::Backups, "/backups", "Backups"),
             (Tab::Drills, "/drills", "Drills"),
             (Tab::Plans, "/plans", "Plans"),
-            (Tab::Orders, "/orders", "Actions"),
+            (Tab::AuditLog, "/orders", "Audit log"),
         ];
+        // The broker provides no plans, only summaries of their runs. Without any, the page would be empty.
+        if self.app.source.is_fleet() && view.note_heads().iter().all(|note| note.plan_name().is_none()) {
+            tabs.retain(|(tab, ..)| *tab != Tab::Plans);
+        }
         let header = html! {
             @if self.app.source.is_fleet() {
                 a href=(self.address.link_to("/")) { "All clusters" } " " span.quiet { "/" } " "
@@ -223,8 +227,9 @@ impl PageRequest {
         }
     }
 
+    /// Renders a row of buttons, or nothing if the user may give none of the orders.
     fn order_button_row(&self, offers: &[OfferedOrder]) -> Html {
-        html! { p.act.offers { (self.order_buttons(offers)) } }
+        widgets::button_row(&self.order_buttons(offers))
     }
 
     fn order_buttons(&self, offers: &[OfferedOrder]) -> Html {

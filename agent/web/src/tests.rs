@@ -3,6 +3,7 @@
 
 mod fleet;
 mod guards;
+mod navigation;
 mod no_quorum;
 mod sites;
 
@@ -104,11 +105,15 @@ impl TestServer {
     /// Starts a server that has one report, and whose agent cannot be reached.
     async fn with_status(status: Status) -> Self {
         let server = Self::start(ReportSource::Agent("/nonexistent".into())).await;
+        server.add_report(status);
+        server
+    }
+
+    fn add_report(&self, status: Status) {
         let cluster = status.cluster.clone();
         let host = status.host.clone();
         let report = HostReport::new(status, Duration::from_secs(600), Instant::now());
-        lock(&server.app.clusters).by_name.entry(cluster).or_default().reports.insert(host, report);
-        server
+        lock(&self.app.clusters).by_name.entry(cluster).or_default().reports.insert(host, report);
     }
 
     async fn connect(&self, source_ip: [u8; 4]) -> TcpStream {

@@ -82,11 +82,15 @@ fn with_common_fields(
                 "headline": incident.report.headline,
             })
         });
-    let orders = offers
+    let backup_offers = view
+        .backups()
         .into_iter()
-        .chain(offered_orders::for_backups(view, scope))
-        .filter(|offer| source.can_give(offer.kind))
-        .map(|offer| json!({ "order": offer.kind.name, "about": offer.subject, "to": offer.target_host }));
+        .filter(|backup| scope.contains_backup(backup))
+        .flat_map(|backup| offered_orders::for_backup(view, &backup, scope));
+    let orders =
+        offers.into_iter().chain(backup_offers).filter(|offer| source.can_give(offer.kind)).map(
+            |offer| json!({ "order": offer.kind.name, "about": offer.subject, "to": offer.target_host }),
+        );
 
     let common_fields = [
         ("cluster", cluster_summary(view)),

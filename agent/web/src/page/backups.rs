@@ -6,8 +6,8 @@ use palisade_client::format_duration;
 use palisade_config::job::JobStatus;
 
 use super::widgets::{
-    abbreviate_names, format_ago, prose_with_commands, rating_label, state_label, table, text_markup,
-    value_with_freshness,
+    abbreviate_names, format_ago, prose_with_commands, rating_label, state_label, table_with_buttons,
+    text_markup, value_with_freshness,
 };
 use super::{PageRequest, Tab, live_updates};
 use crate::offered_orders;
@@ -31,8 +31,7 @@ fn list_content(request: &PageRequest, view: &ClusterView<'_>) -> Html {
     html! {
         section.verdict {
             h1 { "Backups" }
-            p { "To make, test or restore a backup, open its workload or its host." }
-            @if !without_backup.is_empty() { p { "Without a backup: " (abbreviate_names(&without_backup)) "." } }
+            @if !without_backup.is_empty() { p { "Workloads without a backup: " (abbreviate_names(&without_backup)) "." } }
         }
         div.grid { (section(request, view, ViewScope::All)) }
     }
@@ -108,27 +107,27 @@ fn backup_state(backup: &ReportedBackup<'_>) -> Html {
     }
 }
 
-/// Renders the table of the backups in `scope`. For a host or a workload, buttons to run them follow.
+/// Renders the table of the backups in `scope`, with buttons to run, test and restore each one.
 pub(super) fn section(request: &PageRequest, view: &ClusterView<'_>, scope: ViewScope<'_>) -> Html {
     let rows: Vec<_> = view
         .backups()
         .iter()
         .filter(|backup| scope.contains_backup(backup))
-        .map(|backup| backup_row(request, view, backup))
+        .map(|backup| {
+            let buttons = request.order_button_row(&offered_orders::for_backup(view, backup, scope));
+            (backup_row(request, view, backup), buttons)
+        })
         .collect();
     let columns = ["Backup", "Source", "Last backup", "Restore tested", "Restore time", "State"];
     html! {
         (super::running_restores::section(view, scope))
         @if !rows.is_empty() || !matches!(scope, ViewScope::Host(_)) {
             section {
-                h2 { "Backups" }
+                h2 { @if matches!(scope, ViewScope::All) { "All backups" } @else { "Backups" } }
                 @if rows.is_empty() {
                     p { (prose_with_commands("No backups are set up. To create one, add a `[[backup]]` section to `cluster.toml`.")) }
                 } @else {
-                    (table("Backups", &columns, &rows))
-                }
-                @if !matches!(scope, ViewScope::All) {
-                    (request.order_button_row(&offered_orders::for_backups(view, scope)))
+                    (table_with_buttons("Backups", &columns, rows))
                 }
             }
         }

@@ -12,6 +12,7 @@ use palisade_core::record::AlarmCode;
 
 use super::PageRequest;
 use super::widgets::{css_class, format_ago, rating_label, state_label, value_with_freshness};
+use crate::offered_orders;
 use crate::protection::{self, Rating, is_unreachable, rating};
 use crate::view::{ClusterView, HealthState};
 
@@ -73,7 +74,10 @@ impl ClusterCards<'_> {
             section.bare #hosts {
                 h2 { "Hosts " small { (self.status_value(&self.quorum_summary())) } }
                 @for site in &self.status.sites {
-                    p.site { (self.site_heading(site)) }
+                    div.site {
+                        p { (self.site_heading(site)) }
+                        (self.request.order_button_row(&offered_orders::for_site(self.status, &site.name)))
+                    }
                     (self.card_group(Some(&site.name), &html! {}))
                 }
                 (self.card_group(None, &self.witness_card()))

@@ -79,6 +79,7 @@ fn content(
             (alarms(request, view, other_findings))
             (notifications.render())
             (incident::section(request, view, ViewScope::All, MAX_OVERVIEW_INCIDENTS))
+            @if let Some(status) = &status { (cluster_actions(request, status)) }
             @if let Some(note) = status.as_ref().and_then(no_watchdog_note) {
                 p.quiet #watchdog { (prose_with_commands(&note)) }
             }
@@ -406,6 +407,12 @@ impl<'a> Notifications<'a> {
             }
         }
     }
+}
+
+/// Renders the buttons that apply to the whole cluster, or nothing if the user may press none of them.
+fn cluster_actions(request: &PageRequest, status: &Status) -> Html {
+    let buttons = request.order_button_row(&offered_orders::for_cluster(status));
+    html! { @if !is_empty(&buttons) { section #cluster-actions { h2 { "Cluster actions" } (buttons) } } }
 }
 
 /// Lists the drills (failure tests) and plans (runbooks) that are running or waiting for an operator.

@@ -7,13 +7,15 @@ use maud::{Html, html};
 use palisade_client::drills::{Drill, DrillVerdict};
 use palisade_client::duration::decimal_seconds;
 use palisade_client::notes::NoteHead;
+use palisade_client::status::Status;
 use palisade_config::OrderKind;
 
 use super::time::date_time_from_ms;
-use super::widgets::{prose_with_commands, state_label, table, text_markup};
+use super::widgets::{is_empty, prose_with_commands, state_label, table, text_markup};
 use super::{PageRequest, Tab, live_updates};
+use crate::offered_orders::{self, OfferedOrder};
 use crate::request_error::RequestError;
-use crate::view::HealthState;
+use crate::view::{ClusterView, HealthState};
 
 pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError> {
     live_updates::respond(request, live_updates::LIST_REFRESH_INTERVAL, |request| {
@@ -24,24 +26,58 @@ pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError>
             let should_show = |note: &&NoteHead| {
                 note.name == "schedule" || (note.drill_number().is_some() && drills.is_empty())
             };
+            let status = view.deciding_report.map(|report| report.status());
+            let stop_offer = status.and_then(offered_orders::drill_stop);
             let main = html! {
                 section.verdict {
                     h1 { "Drills" }
+                    p { "A drill causes a real failure on purpose, and measures how long the cluster takes to recover." }
                     @for note in view.note_heads().iter().filter(should_show) { p { (prose_with_commands(&note.summary)) } }
                     @if request.app.source.is_fleet() {
                         p { (prose_with_commands("For all reports, run `palisade drill report` on a host.")) }
                     }
-                    @if request.user.role.can_give(OrderKind::DrillHost) {
-                        p { "A drill begins on the page of its host or workload." }
-                    }
+                    (request.order_button_row(stop_offer.as_slice()))
                 }
-                @if !request.app.source.is_fleet() {
-                    (drill_table(&drills, |drill| Some(request.link(&format!("/drills/{}", drill.number)))))
+                div.grid {
+                    @if !request.app.source.is_fleet() {
+                        (drill_table(&drills, |drill| Some(request.link(&format!("/drills/{}", drill.number)))))
+                    }
+                    @if let Some(status) = status { (available_drills(request, view, status)) }
                 }
             };
             Ok(("Drills".to_owned(), main))
         })
     })
+}
+
+/// Renders the buttons that start a drill, with a row for each site, host and workload. Renders nothing if
+/// the user may not start drills.
+fn available_drills(request: &PageRequest, view: &ClusterView<'_>, status: &Status) -> Html {
+    let mut rows = Vec::new();
+    let mut add_row = |target: Html, offers: &[OfferedOrder]| {
+        let buttons = request.order_button_row(offers);
+        if !is_empty(&buttons) {
+            rows.push(vec![target, buttons]);
+        }
+    };
+    for site in &status.sites {
+        add_row(html! { "Site " (site.name) }, &offered_orders::site_drills(&site.name));
+    }
+    for host in &status.hosts {
+        add_row(html! { "Host " (request.host_link(&host.name)) }, &offered_orders::host_drills(view, host));
+    }
+    for workload in &status.workloads {
+        let target = html! { "Workload " (request.workload_link(&workload.name)) };
+        add_row(target, offered_orders::workload_drill(workload).as_slice());
+    }
+    html! {
+        @if !rows.is_empty() {
+            section #new-drill {
+                h2 { "Run a drill " small { "You see a preview before anything happens" } }
+                (table("Run a drill", &["Target", "Actions"], &rows))
+            }
+        }
+    }
 }
 
 pub(super) async fn show(request: PageRequest, Path(number): Path<String>) -> Result<Response, RequestError> {

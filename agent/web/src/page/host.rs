@@ -24,7 +24,7 @@ const MAX_VISIBLE_READINGS: usize = 6;
 
 pub(super) async fn show(request: PageRequest, Path(name): Path<String>) -> Result<Response, RequestError> {
     live_updates::respond(request, live_updates::CLUSTER_REFRESH_INTERVAL, move |request| {
-        request.page(Tab::HostOrWorkload, |view, _| title_and_content(request, view, &name))
+        request.page(Tab::Unlisted, |view, _| title_and_content(request, view, &name))
     })
 }
 
@@ -54,7 +54,7 @@ fn title_and_content(
             (probe_table(view, name))
             (backups::section(request, view, scope))
             (incident::section(request, view, scope, cluster::MAX_LISTED_ENTRIES))
-            (order::past_orders(view, scope, cluster::MAX_LISTED_ENTRIES))
+            (order::past_orders(view, scope, "Audit log", cluster::MAX_LISTED_ENTRIES))
         }
     };
     Ok((title, main))

@@ -12,10 +12,9 @@ use palisade_os::sync::lock;
 
 use super::time::{date_time, mark_up_timestamps, precise_time};
 use super::widgets::{
-    capitalize, is_empty, progress_bar, prose_with_commands, state_label, table, text_markup,
+    capitalize, is_empty, progress_bar, prose_with_commands, state_label, text_markup, titled_table,
 };
 use super::{PageRequest, Tab, live_updates, order_form, url_encode};
-use crate::offered_orders;
 use crate::orders::{self, OrderOutcome, OrderPreview, OrderStage, TrackedOrder};
 use crate::request_error::RequestError;
 use crate::view::{ClusterView, HealthState, ViewScope};
@@ -26,23 +25,22 @@ const MAX_PAST_ORDERS: usize = 50;
 pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError> {
     live_updates::respond(request, live_updates::LIST_REFRESH_INTERVAL, |request| {
         let items = order_list_items(request, |_| true);
-        request.page(Tab::Orders, |view, _| {
+        request.page(Tab::AuditLog, |view, _| {
+            let past_orders = past_orders(view, ViewScope::All, "All operator actions", MAX_PAST_ORDERS);
             let main = html! {
                 section.verdict {
-                    h1 { "Actions" }
-                    @if let Err(error) = request.user.check_may_order() {
-                        p { "You can take no action, because " (error.detail) "." }
-                    } @else if let Some(report) = view.deciding_report {
-                        p { "The actions for a host or a workload are on its page. Each action first shows what it would do." }
-                        (request.order_button_row(&offered_orders::for_cluster(report.status())))
+                    h1 { "Audit log" }
+                    p {
+                        @if is_empty(&items) && is_empty(&past_orders) { "No operator actions have been recorded yet." }
+                        @else { "What operators have done recently, newest first." }
                     }
                 }
                 div.grid {
-                    section { h2 { "Started here" } ul.list { @if is_empty(&items) { li.quiet { "None" } } (items) } }
-                    (past_orders(view, ViewScope::All, MAX_PAST_ORDERS))
+                    @if !is_empty(&items) { section { h2 { "Submitted in this web UI" } ul.list { (items) } } }
+                    (past_orders)
                 }
             };
-            Ok(("Actions".to_owned(), main))
+            Ok(("Audit log".to_owned(), main))
         })
     })
 }
@@ -73,7 +71,7 @@ fn order_list_items(request: &PageRequest, filter: impl Fn(&TrackedOrder) -> boo
 }
 
 /// Renders the orders in the hosts' audit logs, including those given through the CLI or another web server.
-pub(super) fn past_orders(view: &ClusterView<'_>, scope: ViewScope<'_>, limit: usize) -> Html {
+pub(super) fn past_orders(view: &ClusterView<'_>, scope: ViewScope<'_>, title: &str, limit: usize) -> Html {
     let orders = &view.cluster.journal_history.summary.operator_orders;
     let in_scope = orders
         .iter()
@@ -86,11 +84,7 @@ pub(super) fn past_orders(view: &ClusterView<'_>, scope: ViewScope<'_>, limit: u
         };
         rows.push(vec![date_time(time), description, prose_with_commands(&order.ordered_by)]);
     }
-    html! {
-        @if !rows.is_empty() {
-            section { h2 { "Audit log" } (table("Audit log", &["When", "Action", "By"], &rows)) }
-        }
-    }
+    titled_table(title, &["When", "Action", "By"], &rows)
 }
 
 /// The parameters of an approval. They ensure that the order's consequences have not changed since the
@@ -158,7 +152,7 @@ pub(super) async fn show(
         let preview = if tracked.stage == OrderStage::AwaitingApproval { preview.as_ref() } else { None };
         let title = capitalize(&tracked.describe());
         let has_failed = tracked.outcome == OrderOutcome::Failed && tracked.stage != OrderStage::Withdrawn;
-        request.page(Tab::Orders, |view, _| {
+        request.page(Tab::AuditLog, |view, _| {
             let main = html! {
                 section.verdict.down[has_failed] {
                     h1 { (mark_up_timestamps(&title)) }
@@ -224,9 +218,7 @@ fn follow_up_section(request: &PageRequest, tracked: &TrackedOrder) -> Html {
             vec![precise_time(&record.time), text_markup(&record.host), prose_with_commands(&record.text)]
         })
         .collect();
-    html! {
-        @if !rows.is_empty() { section { h2 { "Steps" } (table("Steps", &["Time", "Host", "Event"], &rows)) } }
-    }
+    titled_table("Steps", &["Time", "Host", "Event"], &rows)
 }
 
 /// Renders the buttons to approve or withdraw an order. Operators cannot approve their own orders.

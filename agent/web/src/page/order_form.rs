@@ -157,7 +157,7 @@ pub(super) async fn show(
     if let Some(input) = &point_input
         && let Err(error) = restore_point::parse(input)
     {
-        let page = request.page(Tab::Orders, |view, _| {
+        let page = request.page(Tab::Unlisted, |view, _| {
             Ok(restore_point::form(&request, view, &query.order, subject, question, input, &error))
         })?;
         return Ok(request.static_response(&page));
@@ -232,7 +232,7 @@ async fn confirmation_page(
 ) -> Result<Response, RequestError> {
     let (order, preview) = parse_and_preview(request, values).await?;
     let form_id = lock(&request.app.authenticator).sessions.issue_form_id(&request.user.session_cookie)?;
-    let page = request.page(Tab::Orders, |view, _| {
+    let page = request.page(Tab::Unlisted, |view, _| {
         let title = capitalize(&orders::describe_order(&order));
         let main = html! {
             section.verdict.alarm[preview.is_dangerous()] {

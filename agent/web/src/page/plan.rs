@@ -8,7 +8,9 @@ use palisade_client::plans::{PlanRun, PlanRunState, PrintablePlan, StepState};
 use palisade_config::OrderKind;
 
 use super::time::date_time_from_ms;
-use super::widgets::{prose_with_commands, state_label, table, text_markup, value_with_freshness};
+use super::widgets::{
+    button_row, prose_with_commands, state_label, table_with_buttons, text_markup, value_with_freshness,
+};
 use super::{PageRequest, Tab, live_updates};
 use crate::request_error::RequestError;
 use crate::view::{ClusterView, HealthState};
@@ -23,17 +25,28 @@ fn list_content(request: &PageRequest, view: &ClusterView<'_>) -> Html {
     let notes = &view.cluster.notes;
     let row = |plan: &PrintablePlan| {
         let last_run = notes.plan_runs.get(&plan.name);
-        vec![
+        let cells = vec![
             html! { a href=(request.link(&format!("/plans/{}", plan.name))) { (plan.name) } },
             last_run.map_or_else(|| text_markup("never run"), |run| run_state_label(view, run)),
             text_markup(&plan.purpose),
             last_run.map(|run| date_time_from_ms(run.began_ms)).unwrap_or_default(),
-        ]
+        ];
+        // A plan's question is answered on its own page, where the question is shown.
+        let buttons = if last_run.is_some_and(PlanRun::awaits_operator) {
+            let url = request.link(&format!("/plans/{}", plan.name));
+            button_row(
+                &html! { @if request.may_give(OrderKind::PlanNext) { a href=(url) { "Review and answer" } } },
+            )
+        } else {
+            buttons(request, &plan.name, last_run)
+        };
+        (cells, buttons)
     };
     let rows: Vec<_> = notes.plans.iter().map(row).collect();
     html! {
         section.verdict {
             h1 { "Plans" }
+            p { "A plan is a runbook that the cluster executes step by step." }
             // The telemetry broker provides only a one-line summary of each run.
             @if request.app.source.is_fleet() {
                 @for note in view.note_heads().iter().filter(|note| note.plan_name().is_some()) {
@@ -42,7 +55,9 @@ fn list_content(request: &PageRequest, view: &ClusterView<'_>) -> Html {
                 p { (prose_with_commands("For all plans, run `palisade plan list` on a host.")) }
             }
         }
-        @if !rows.is_empty() { section.card { (table("Plans", &["Plan", "State", "Purpose", "Last run"], &rows)) } }
+        @if !rows.is_empty() {
+            section.card { (table_with_buttons("Plans", &["Plan", "State", "Purpose", "Last run"], rows)) }
+        }
     }
 }
 
@@ -100,15 +115,13 @@ pub(super) fn buttons(request: &PageRequest, name: &str, run: Option<&PlanRun>) 
     let arguments = run
         .and_then(PlanRun::question)
         .map_or_else(|| name.to_owned(), |question| format!("{name}&question={question}"));
-    html! {
-        p.act.offers {
-            // An empty `at` makes the confirmation page ask for a restore point.
-            @if run.is_some_and(|run| run.accepts_restore_point && !run.asks_restore_time()) {
-                (request.order_link(OrderKind::PlanAgain, &format!("{arguments}&at="), "Choose another time"))
-            }
-            @for (kind, label) in orders { (request.order_link(*kind, &arguments, label)) }
+    button_row(&html! {
+        // An empty `at` makes the confirmation page ask for a restore point.
+        @if run.is_some_and(|run| run.accepts_restore_point && !run.asks_restore_time()) {
+            (request.order_link(OrderKind::PlanAgain, &format!("{arguments}&at="), "Choose another time"))
         }
-    }
+        @for (kind, label) in orders { (request.order_link(*kind, &arguments, label)) }
+    })
 }
 
 fn run_state_label(view: &ClusterView<'_>, run: &PlanRun) -> Html {

@@ -141,6 +141,29 @@ pub(super) fn table(name: &str, column_titles: &[&str], rows: &[Vec<Html>]) -> H
     styled_table(name, TableStyle::Responsive, &columns, rows)
 }
 
+/// Like [`table`], but each row comes with its buttons. Their column is left out if no row has any, as for a
+/// user who may only read.
+pub(super) fn table_with_buttons(name: &str, column_titles: &[&str], rows: Vec<(Vec<Html>, Html)>) -> Html {
+    let has_buttons = rows.iter().any(|(_, buttons)| !is_empty(buttons));
+    let mut column_titles = column_titles.to_vec();
+    if has_buttons {
+        column_titles.push("Actions");
+    }
+    let mut table_rows = Vec::new();
+    for (mut cells, buttons) in rows {
+        if has_buttons {
+            cells.push(buttons);
+        }
+        table_rows.push(cells);
+    }
+    table(name, &column_titles, &table_rows)
+}
+
+/// Lays out links to confirmation pages as a row of buttons. Renders nothing if there are none.
+pub(super) fn button_row(links: &Html) -> Html {
+    html! { @if !is_empty(links) { p.act.offers { (links) } } }
+}
+
 /// Renders a table in which the first cell of each row is the row's header.
 ///
 /// The ARIA roles are explicit, because browsers drop the implicit ones when CSS changes a table's layout.

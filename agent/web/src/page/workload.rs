@@ -31,7 +31,7 @@ const MAX_PLANNED_OUTAGES: usize = 5;
 
 pub(super) async fn show(request: PageRequest, Path(name): Path<String>) -> Result<Response, RequestError> {
     live_updates::respond(request, live_updates::CLUSTER_REFRESH_INTERVAL, move |request| {
-        request.page(Tab::HostOrWorkload, |view, _| title_and_content(request, view, &name))
+        request.page(Tab::Unlisted, |view, _| title_and_content(request, view, &name))
     })
 }
 
@@ -65,7 +65,7 @@ fn title_and_content(
                 (outage_sections(view, workload, &view.cluster.journal_history.unread_hosts(report.status())))
             }
             (incident::section(request, view, scope, MAX_LISTED_ENTRIES))
-            (order::past_orders(view, scope, MAX_LISTED_ENTRIES))
+            (order::past_orders(view, scope, "Audit log", MAX_LISTED_ENTRIES))
         }
     };
     Ok((title, main))
