@@ -42,7 +42,7 @@ export const overview = {
 
   async "undrains-by-the-button"() {
     await page.goto(address);
-    await page.click("#alarms a:text-is('Undrain a')");
+    await page.click(":is(.verdict, #alarms) a:text-is('Undrain a')");
     await give(page, "");
     await page.goto(address);
   },

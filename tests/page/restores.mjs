@@ -16,7 +16,7 @@ export const restores = {
   async "sees-a-live-restore"() {
     await shows(page, "#restores li", /Live restore of backup shop on a: copying the disks.*25 % of 4.0 GiB/);
     assert.equal(await page.getAttribute("#restores progress", "value"), "25");
-    await shows(page, "#alarms", "no failover, no migration");
+    await shows(page, ".verdict, #alarms", "no failover, no migration");
     await inspect(page);
     for (const path of ["backups", "workloads/shop", "hosts/a"]) {
       await page.goto(`${address}${path}`);

@@ -28,7 +28,7 @@ export const work = {
   async "sees-planned-work"() {
     await page.goto(address);
     await shows(page, ".verdict.plan", "Planned work");
-    await shows(page, "li", /c is in maintenance.*As a result/s);
+    await shows(page, ".verdict", /c is in maintenance.*Side effects/s);
     await tour(page, "c", "intranet");
   },
 

@@ -18,6 +18,7 @@ mod login;
 mod order;
 mod order_form;
 pub(crate) mod plan;
+mod problems;
 mod protection;
 mod restore_point;
 mod running_restores;

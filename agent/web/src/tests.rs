@@ -5,6 +5,7 @@ mod fleet;
 mod guards;
 mod navigation;
 mod no_quorum;
+mod problems;
 mod sites;
 
 use std::net::SocketAddr;
@@ -63,11 +64,15 @@ pub(crate) fn healthy_status(cluster: &str, host: &str) -> Status {
 }
 
 /// Writes a token file in which each token's secret is the same as its name. The token `viewer` is read-only,
-/// and `old` has expired.
+/// `admin` has the role of that name, and `old` has expired.
 fn write_tokens(dir: &TempDir, names: &[&str]) {
     let token = |name: &&str| Token {
         name: (*name).to_owned(),
-        role: if *name == "viewer" { TokenRole::View } else { TokenRole::Operate },
+        role: match *name {
+            "viewer" => TokenRole::View,
+            "admin" => TokenRole::Admin,
+            _ => TokenRole::Operate,
+        },
         sha256: hash_secret(name),
         expires_at_unix_s: if *name == "old" { 1 } else { u64::MAX },
     };

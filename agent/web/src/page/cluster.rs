@@ -1,34 +1,36 @@
 //! The overview page of a cluster, and the sections that it shares with the pages of hosts and workloads.
 //!
-//! The page starts with the *verdict*: the cluster's state, a sentence that explains it, and buttons for the
-//! orders (operator commands) that would help. The hosts, the protection of each workload and the alarms
-//! follow.
+//! The page starts with the *verdict*: the cluster's state, the cause and remedy of its worst problem, and
+//! buttons for the orders (operator commands) that would help. The hosts, the protection of each workload and
+//! the other problems follow.
 
 use maud::{Html, html};
-use palisade_client::duration::format_whole_duration;
 use palisade_client::notes::NoteHead;
 use palisade_client::notices::{NOTICES_NOTE, Notice, host_note_name};
 use palisade_client::status::{HostState, HostStatus, NoteState, Status};
-use palisade_client::verdict::{Problem, describe_coverage, fence_delay_left_ms, no_watchdog_note};
+use palisade_client::verdict::{Problem, describe_coverage, no_watchdog_note};
 use palisade_config::OrderKind;
 use palisade_core::record::AlarmCode;
 
 use super::cards::ClusterCards;
 use super::time::{date_time_from_ms, duration_since};
 use super::widgets::{
-    abbreviate_names, css_class, is_empty, prose_with_commands, state_label, text_markup,
+    abbreviate_names, css_class, is_empty, paragraph, prose_with_commands, state_label, text_markup,
     value_with_freshness,
 };
-use super::{Page, PageRequest, Tab, failover, incident, ms_since, order, protection, unprotected_guests};
+use super::{
+    Page, PageRequest, Tab, failover, incident, ms_since, order, problems, protection, unprotected_guests,
+};
 use crate::incidents::{IncidentTimeline, RecoveryPhase};
 use crate::offered_orders::{self, OfferedOrder};
 use crate::protection::{Rating, is_unreachable};
 use crate::request_error::{RequestError, RequestErrorKind};
-use crate::view::{ClusterFinding, ClusterView, HealthState, ViewScope};
+use crate::view::{ClusterView, HealthState, ViewScope};
 
 /// A finished failover stays on the overview for this long after its last journal record.
 const RECENT_FAILOVER_MS: u64 = 600_000;
 const MAX_OVERVIEW_INCIDENTS: usize = 3;
+const OTHER_PROBLEMS: &str = "Other problems";
 /// The maximum number of incidents, of outages and of orders on the page of a host or a workload.
 pub(super) const MAX_LISTED_ENTRIES: usize = 20;
 
@@ -61,10 +63,15 @@ fn content(
     let status = view.deciding_report.map(|report| view.status_with_replicas(report.status()));
     let failover = latest_failover(view);
     let notifications = Notifications::new(view);
-    let other_findings = view.findings.iter().filter(|finding| finding.state != HealthState::Down);
+    // The verdict explains the worst finding, so the list begins with the second one. It comes before the
+    // hosts if it has an outage.
+    let other_findings: Vec<_> = view.findings.iter().skip(1).collect();
+    let other_problems = problems::section(request, view, OTHER_PROBLEMS, "", &other_findings);
+    let has_other_outage = other_findings.iter().any(|finding| finding.state == HealthState::Down);
     html! {
         (verdict(request, view, status.as_ref(), failover, &notifications, source_error))
         div.grid {
+            @if has_other_outage { (other_problems) }
             @if let (Some(status), Some(failover)) = (&status, failover) {
                 (finished_failover(request, status, failover))
             }
@@ -76,7 +83,7 @@ fn content(
                 (protection::section(request, view, status))
                 (unprotected_guests::section(request, view, &status.unprotected_by_host().collect::<Vec<_>>()))
             }
-            (alarms(request, view, other_findings))
+            @if !has_other_outage { (other_problems) }
             (notifications.render())
             (incident::section(request, view, ViewScope::All, MAX_OVERVIEW_INCIDENTS))
             @if let Some(status) = &status { (cluster_actions(request, status)) }
@@ -100,12 +107,20 @@ fn verdict(
     source_error: Option<&str>,
 ) -> Html {
     let ongoing_failover = failover.filter(Failover::is_ongoing);
-    let host_to_unplug = failover.map(|failover| &failover.host.name).filter(|name| {
-        status.is_some_and(|status| is_blocking_a_workload(status, name)) && view.needs_confirmation(name)
-    });
 
     let mut offers = remedies(view);
-    let has_remedy_button = offers.iter().any(|offer| request.may_give(offer.kind));
+    let can_confirm =
+        offers.iter().any(|offer| offer.kind == OrderKind::Confirm && request.may_give(offer.kind));
+    let (explanation, details) = match (view.current_report(), view.findings.first()) {
+        (Some(report), Some(worst)) => explain(view, report.status(), &worst.problem, can_confirm),
+        (Some(report), None) => (paragraph(&describe_coverage(report.status())), Html::default()),
+        (None, _) => {
+            let text = format!("No host of {} is reporting. {}", view.name, view.describe_last_report());
+            (paragraph(&text), Html::default())
+        }
+    };
+    let other_problem_count = view.findings.len().saturating_sub(1);
+
     if notifications.awaits_acknowledgement {
         offers.push(OfferedOrder::new(OrderKind::Acknowledge, "", "Acknowledge"));
     }
@@ -116,24 +131,18 @@ fn verdict(
     html! {
         section class={ "verdict " (css_class(view.state)) } data-now {
             h1 { span role="status" { (headline(view)) } (duration_since(view.state_duration_ms())) }
-            p {
-                (prose_with_commands(&explanation(view)))
-                @if let Some(name) = host_to_unplug {
-                    " No fence device has confirmed that. "
-                    strong { "Pull the power cords of " (name) ", then confirm that it is off." }
-                }
-            }
+            (explanation)
             p.act.offers {
                 (request.order_buttons(&offers))
                 @if let Some(incident) = ongoing_failover.and_then(|failover| failover.incident) {
                     a.plain href=(incident::url(request, incident)) { "Full timeline" }
                 }
-                @if view.state == HealthState::Alarm { a.plain href="#alarms" { "All alarms" } }
+                @if other_problem_count > 0 { a.plain href="#alarms" { (OTHER_PROBLEMS) " (" (other_problem_count) ")" } }
             }
             @if let (Some(status), Some(Failover { host, incident })) = (status, ongoing_failover) {
                 (failover::steps(status, host, incident))
             }
-            (outage_details(request, view, !has_remedy_button))
+            (details)
             @if let Some(error) = source_error {
                 p { (state_label(HealthState::Unknown, "no reports")) " " (prose_with_commands(error)) }
             }
@@ -153,11 +162,6 @@ fn remedies(view: &ClusterView<'_>) -> Vec<OfferedOrder> {
         offers.retain(|offer| offer.kind != OrderKind::Confirm);
     }
     offers
-}
-
-/// Whether a workload is down, and cannot restart until `host` has been fenced.
-fn is_blocking_a_workload(status: &Status, host: &String) -> bool {
-    status.workloads.iter().any(|workload| workload.is_down() && workload.awaits_fencing_of.contains(host))
 }
 
 /// A failover away from a lost host.
@@ -268,81 +272,61 @@ fn headline(view: &ClusterView<'_>) -> String {
     }
 }
 
-/// Returns the text below the headline, which explains the cluster's state.
-fn explanation(view: &ClusterView<'_>) -> String {
-    let Some(report) = view.current_report() else {
-        return format!("No host of {} is reporting. {}", view.name, view.describe_last_report());
-    };
-    let status = report.status();
-    let Some(ClusterFinding { problem, .. }) = view.findings.first() else {
-        return describe_coverage(status);
-    };
-
-    let host_in_fence_delay =
-        status.hosts.iter().find_map(|host| Some((&host.name, fence_delay_left_ms(status, host)?)));
-    if view.state != HealthState::Down
-        && let Some((host, remaining_ms)) = host_in_fence_delay
-    {
-        return format!(
-            "Host {host} is unreachable. If it is not back in {}, it is fenced.",
-            format_whole_duration(remaining_ms)
-        );
-    }
-
-    let blocking_hosts: Vec<&String> = status
-        .hosts
-        .iter()
-        .map(|host| &host.name)
-        .filter(|name| status.quorate && is_blocking_a_workload(status, name))
-        .collect();
-    match blocking_hosts.as_slice() {
-        [] if view.state == HealthState::Down => first_sentence(
-            problem.reason.as_ref().or(problem.cluster_response.as_ref()).unwrap_or(&problem.description),
-        ),
-        [] if view.state == HealthState::Planned => first_sentence(&problem.description),
-        [] => format!("No workload is down, but {}", first_sentence(&problem.description)),
-        [host] => format!(
-            "Host {host} is unreachable. Its workloads cannot start elsewhere until {host} is known to be off."
-        ),
-        hosts => format!(
-            "Hosts {} are unreachable. Their workloads cannot start elsewhere until they are known to be off.",
-            abbreviate_names(hosts)
-        ),
+/// Returns the unreachable hosts that must be confirmed off before the outage `problem` can end.
+fn blocking_hosts<'a>(status: &'a Status, problem: &Problem) -> &'a [String] {
+    let workload = problem.workloads_down().first().and_then(|name| status.workload_named(name));
+    match workload {
+        Some(workload) if status.quorate && workload.is_down() => &workload.awaits_fencing_of,
+        Some(_) | None => &[],
     }
 }
 
-fn first_sentence(text: &str) -> String {
-    format!("{}.", text.split(". ").next().unwrap_or(text))
-}
+/// Explains the cluster's worst problem. Returns the text below the headline, and the collapsed details at
+/// the end of the verdict.
+fn explain(view: &ClusterView<'_>, status: &Status, problem: &Problem, can_confirm: bool) -> (Html, Html) {
+    let hosts = blocking_hosts(status, problem);
+    if hosts.is_empty() {
+        // The workloads of a host in its fence delay do not count as down yet, but they may well be.
+        let is_any_host_unreachable = status.hosts.iter().any(is_unreachable);
+        let text = html! {
+            @if view.state == HealthState::Alarm && !is_any_host_unreachable { p { "No workload is down." } }
+            (problems::cause_and_remedy(problem, &headline(view)))
+        };
+        return (text, problems::consequences(problem));
+    }
 
-/// Renders a collapsible block with the cause of each outage, and the commands that would help.
-fn outage_details(request: &PageRequest, view: &ClusterView<'_>, is_expanded: bool) -> Html {
-    let outages: Vec<_> = view
-        .findings
-        .iter()
-        .filter(|finding| finding.state == HealthState::Down)
-        .map(|finding| &finding.problem)
-        .collect();
-    html! {
-        @if !outages.is_empty() {
-            details open[is_expanded] {
-                summary { "Details, and what you can do on a host" }
-                @for (index, problem) in outages.iter().enumerate() {
-                    @if outages.len() > 1 { h2 { (problem.description) } }
-                    dl.facts {
-                        @for (term, text) in [("Why", &problem.reason), ("Now", &problem.cluster_response), ("You can", &problem.remedy)] {
-                            @if let Some(text) = text { dt { (term) } dd { (prose_with_commands(text)) } }
-                        }
-                        @for consequence in &problem.consequences {
-                            dt { "Also" } dd { (prose_with_commands(&consequence.description)) }
-                        }
-                    }
-                    // The buttons for the first outage are already at the top of the verdict.
-                    @if index > 0 { (request.order_button_row(&offered_orders::for_problem(view, problem))) }
-                }
+    // The problem's own sentences name every workload, and would push the buttons off a phone's screen. So
+    // they are collapsed, and the steps of the failover show the progress instead.
+    let host_to_unplug = match hosts {
+        [host] if can_confirm && view.needs_confirmation(host) => Some(host),
+        _ => None,
+    };
+    let (visible_remedy, collapsed_remedy) = match host_to_unplug {
+        Some(_) => (None, problem.remedy.as_ref()),
+        None => (problem.remedy.as_ref(), None),
+    };
+    let text = html! {
+        p {
+            @if let [host] = hosts {
+                "Host " (host) " is unreachable" @if host_to_unplug.is_some() { ", and fencing it has failed" }
+                ". Its workloads cannot start elsewhere until " (host) " is confirmed off."
+            } @else {
+                "Hosts " (abbreviate_names(hosts)) " are unreachable. "
+                "Their workloads cannot start elsewhere until these hosts are confirmed off."
             }
         }
-    }
+        @if let Some(host) = host_to_unplug {
+            p.remedy { strong { "Unplug the power cords of " (host) ", then confirm that it is off." } }
+        }
+        @if let Some(remedy) = visible_remedy { p.remedy { (prose_with_commands(remedy)) } }
+    };
+    let consequences = problem.consequences.iter().map(|consequence| &consequence.description);
+    let details =
+        problem.reason.iter().chain(&problem.cluster_response).chain(collapsed_remedy).chain(consequences);
+    (
+        text,
+        html! { details { summary { "Details" } @for text in details { p { (prose_with_commands(text)) } } } },
+    )
 }
 
 /// The notifications about incidents that are still open. Empty if the cluster's state is unknown.
@@ -451,69 +435,6 @@ fn running_drills_and_plans(request: &PageRequest, view: &ClusterView<'_>) -> Ht
                     }
                 }
             }
-        }
-    }
-}
-
-/// Renders the list of the given findings, or nothing if there are none.
-pub(super) fn alarms<'a>(
-    request: &PageRequest,
-    view: &ClusterView<'_>,
-    findings: impl Iterator<Item = &'a ClusterFinding<'a>>,
-) -> Html {
-    let state_name = |state| match state {
-        HealthState::Planned => "planned",
-        HealthState::Down => "down",
-        HealthState::Healthy | HealthState::Alarm | HealthState::Unknown => "alarm",
-    };
-    let mut alarms = findings.peekable();
-    html! {
-        @if alarms.peek().is_some() {
-            section #alarms {
-                h2 { "Alarms " small { "and planned work" } }
-                ul.list.pair {
-                    @for ClusterFinding { state, problem, reported_by } in alarms {
-                        li {
-                            span {
-                                (state_label(*state, state_name(*state)))
-                                @if let Some(ms) = problem.duration_ms { " for " (format_whole_duration(ms)) }
-                                @if !reported_by.is_empty() && *state != HealthState::Planned {
-                                    span.quiet { " reported by " (abbreviate_names(reported_by)) }
-                                }
-                            }
-                            (alarm_description(request, view, problem))
-                        }
-                    }
-                }
-            }
-        }
-    }
-}
-
-/// Renders the text of a problem with its buttons.
-///
-/// The text after the first sentence mostly suggests CLI commands. So it is collapsed if there is a button
-/// that does the same.
-fn alarm_description(request: &PageRequest, view: &ClusterView<'_>, problem: &Problem) -> Html {
-    let offers = offered_orders::for_problem(view, problem);
-    let has_button = offers.iter().any(|offer| request.may_give(offer.kind));
-    let mut pieces = problem.description.splitn(if has_button { 2 } else { 1 }, ". ");
-    let lead = pieces.next().unwrap_or_default();
-    let advice = [&problem.reason, &problem.cluster_response, &problem.remedy]
-        .into_iter()
-        .filter_map(Option::as_deref);
-    let rest = html! {
-        @for text in pieces.chain(advice) { p.quiet { (prose_with_commands(text)) } }
-        @for consequence in &problem.consequences {
-            p.quiet { "As a result: " (prose_with_commands(&consequence.description)) }
-        }
-    };
-    let is_collapsed = has_button && !is_empty(&rest);
-    html! {
-        div {
-            p { (prose_with_commands(lead)) }
-            (request.order_button_row(&offers))
-            @if is_collapsed { details { summary { "Details" } (rest) } } @else { (rest) }
         }
     }
 }

@@ -14,7 +14,9 @@ use super::widgets::{
     capitalize, format_ago, prose_with_commands, rating_label, state_label, text_markup, titled_table,
     value_with_freshness,
 };
-use super::{PageRequest, Tab, backups, cluster, incident, live_updates, order, unprotected_guests};
+use super::{
+    PageRequest, Tab, backups, cluster, incident, live_updates, order, problems, unprotected_guests,
+};
 use crate::request_error::RequestError;
 use crate::view::{ClusterView, HealthState, ViewScope};
 use crate::{offered_orders, protection};
@@ -41,11 +43,11 @@ fn title_and_content(
         cluster::scope_header(request, view, scope, headline, &offered_orders::for_host(view, host));
 
     let cards = ClusterCards { request, view, status: &view.status_with_replicas(report.status()) };
-    let findings = view.findings.iter().filter(|finding| scope.contains_finding(finding));
+    let findings: Vec<_> = view.findings.iter().filter(|finding| scope.contains_finding(finding)).collect();
     let main = html! {
         (verdict)
         div.grid {
-            (cluster::alarms(request, view, findings))
+            (problems::section(request, view, "Problems", &title, &findings))
             (overview_section(&cards, host))
             section.half { h2 { "Workloads and replicas" } (cards.workloads(host, usize::MAX)) }
             (unprotected_guests::section(request, view, &[cards.status.unprotected_on(name)]))

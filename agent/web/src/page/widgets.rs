@@ -57,6 +57,10 @@ pub(super) fn prose_with_commands(text: &str) -> Html {
     }
 }
 
+pub(super) fn paragraph(message: &str) -> Html {
+    html! { p { (prose_with_commands(message)) } }
+}
+
 /// Removes remarks such as `(process 209)` and `(os error 111)`, which are useful only when logged in to the
 /// host. The audit log and the API still have them.
 pub(super) fn strip_pids_and_errnos(text: &str) -> String {

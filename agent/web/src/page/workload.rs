@@ -17,7 +17,9 @@ use super::widgets::{
     Column, TableStyle, join_names, progress_bar, prose_with_commands, rating_label, state_label,
     styled_table, table, text_markup, titled_table, value_with_freshness,
 };
-use super::{PageRequest, Tab, backups, chart, incident, live_updates, order, protection, url_encode};
+use super::{
+    PageRequest, Tab, backups, chart, incident, live_updates, order, problems, protection, url_encode,
+};
 use crate::history::{PERIODS_DAYS, now_ms};
 use crate::offered_orders;
 use crate::orders::ByteProgress;
@@ -49,11 +51,11 @@ fn title_and_content(
     // The sections below also need what the other hosts report about their replicas.
     let merged_status = view.status_with_replicas(report.status());
     let workload = merged_status.workload_named(name).unwrap_or(workload);
-    let findings = view.findings.iter().filter(|finding| scope.contains_finding(finding));
+    let findings: Vec<_> = view.findings.iter().filter(|finding| scope.contains_finding(finding)).collect();
     let main = html! {
         (verdict)
         div.grid {
-            (cluster::alarms(request, view, findings))
+            (problems::section(request, view, "Problems", &title, &findings))
             (overview_section(request, view, workload))
             (protection_section(request, view, workload))
             (replica_table(request, view, workload))
