@@ -81,7 +81,7 @@ const acts = {
     await withoutScript.reload();
     for (const tab of [page, withoutScript]) {
       assert.equal(await tab.title(), "DOWN: db · lab");
-      assert.match(await tab.textContent(".verdict"), /^db is down for \d+ s.*Host c is unreachable\./s);
+      assert.match(await tab.textContent(".verdict"), /^db is down for \d+ s.*c is lost.*/s);
       await shows(tab, ".verdict > .remedy", "palisade confirm c");
       assert.match(await tab.textContent(".phases"), /^Detected after .*Has quorum 2 of 3.*Power off c.*Start db.*c rejoins/);
       assert.match(await tab.textContent(card("c")), /db.*may still be running/);

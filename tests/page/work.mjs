@@ -28,7 +28,9 @@ export const work = {
   async "sees-planned-work"() {
     await page.goto(address);
     await shows(page, ".verdict.plan", "Planned work");
-    await shows(page, ".verdict", /c is in maintenance.*Side effects/s);
+    await shows(page, ".verdict", "c is in maintenance");
+    // Its unplugged BMC and the lost redundancy get no entries of their own.
+    assert.equal(await page.locator("#alarms").count(), 0);
     await tour(page, "c", "intranet");
   },
 

@@ -284,49 +284,35 @@ fn blocking_hosts<'a>(status: &'a Status, problem: &Problem) -> &'a [String] {
 /// Explains the cluster's worst problem. Returns the text below the headline, and the collapsed details at
 /// the end of the verdict.
 fn explain(view: &ClusterView<'_>, status: &Status, problem: &Problem, can_confirm: bool) -> (Html, Html) {
-    let hosts = blocking_hosts(status, problem);
-    if hosts.is_empty() {
-        // The workloads of a host in its fence delay do not count as down yet, but they may well be.
-        let is_any_host_unreachable = status.hosts.iter().any(is_unreachable);
-        let text = html! {
-            @if view.state == HealthState::Alarm && !is_any_host_unreachable { p { "No workload is down." } }
-            (problems::cause_and_remedy(problem, &headline(view)))
-        };
-        return (text, problems::consequences(problem));
+    let Problem { reason, cluster_response, remedy, .. } = problem;
+    match blocking_hosts(status, problem) {
+        [] => {
+            // The workloads of a host in its fence delay do not count as down yet, but they may well be.
+            let is_any_host_unreachable = status.hosts.iter().any(is_unreachable);
+            let text = html! {
+                @if view.state == HealthState::Alarm && !is_any_host_unreachable { p { "No workload is down." } }
+                (problems::cause_and_remedy(problem, &headline(view)))
+            };
+            (text, problems::details(problem, &[]))
+        }
+        // The problem's own sentences would push the button off the first screen of a phone.
+        [host] if can_confirm && view.needs_confirmation(host) => {
+            let text = html! {
+                p {
+                    "Host " (host) " is unreachable, and fencing it has failed. "
+                    "Its workloads cannot start elsewhere until " (host) " is confirmed off."
+                }
+                p.remedy { strong { "Unplug the power cords of " (host) ", then confirm that it is off." } }
+            };
+            (text, problems::details(problem, &[reason, cluster_response, remedy]))
+        }
+        // The steps of the failover already show what the cluster is doing.
+        _ => {
+            let text =
+                html! { @if let Some(reason) = reason { (paragraph(reason)) } (problems::remedy(problem)) };
+            (text, problems::details(problem, &[cluster_response]))
+        }
     }
-
-    // The problem's own sentences name every workload, and would push the buttons off a phone's screen. So
-    // they are collapsed, and the steps of the failover show the progress instead.
-    let host_to_unplug = match hosts {
-        [host] if can_confirm && view.needs_confirmation(host) => Some(host),
-        _ => None,
-    };
-    let (visible_remedy, collapsed_remedy) = match host_to_unplug {
-        Some(_) => (None, problem.remedy.as_ref()),
-        None => (problem.remedy.as_ref(), None),
-    };
-    let text = html! {
-        p {
-            @if let [host] = hosts {
-                "Host " (host) " is unreachable" @if host_to_unplug.is_some() { ", and fencing it has failed" }
-                ". Its workloads cannot start elsewhere until " (host) " is confirmed off."
-            } @else {
-                "Hosts " (abbreviate_names(hosts)) " are unreachable. "
-                "Their workloads cannot start elsewhere until these hosts are confirmed off."
-            }
-        }
-        @if let Some(host) = host_to_unplug {
-            p.remedy { strong { "Unplug the power cords of " (host) ", then confirm that it is off." } }
-        }
-        @if let Some(remedy) = visible_remedy { p.remedy { (prose_with_commands(remedy)) } }
-    };
-    let consequences = problem.consequences.iter().map(|consequence| &consequence.description);
-    let details =
-        problem.reason.iter().chain(&problem.cluster_response).chain(collapsed_remedy).chain(consequences);
-    (
-        text,
-        html! { details { summary { "Details" } @for text in details { p { (prose_with_commands(text)) } } } },
-    )
 }
 
 /// The notifications about incidents that are still open. Empty if the cluster's state is unknown.

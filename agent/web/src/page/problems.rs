@@ -5,7 +5,7 @@ use palisade_client::duration::format_whole_duration;
 use palisade_client::verdict::Problem;
 
 use super::PageRequest;
-use super::widgets::{abbreviate_names, prose_with_commands, state_label};
+use super::widgets::{abbreviate_names, paragraph, prose_with_commands, state_label};
 use crate::offered_orders;
 use crate::view::{ClusterFinding, ClusterView, HealthState};
 
@@ -13,24 +13,23 @@ use crate::view::{ClusterFinding, ClusterView, HealthState};
 /// description is left out if the page's `headline` already contains it.
 pub(super) fn cause_and_remedy(problem: &Problem, headline: &str) -> Html {
     html! {
-        @if !headline.contains(&problem.description) { p { (prose_with_commands(&problem.description)) } }
-        @for text in [&problem.reason, &problem.cluster_response].into_iter().flatten() {
-            p { (prose_with_commands(text)) }
-        }
-        @if let Some(remedy) = &problem.remedy { p.remedy { (prose_with_commands(remedy)) } }
+        @if !headline.contains(&problem.description) { (paragraph(&problem.description)) }
+        @for text in [&problem.reason, &problem.cluster_response].into_iter().flatten() { (paragraph(text)) }
+        (remedy(problem))
     }
 }
 
-/// Renders a collapsed list of the other problems that this one causes. They end with it, and need no remedy
-/// of their own.
-pub(super) fn consequences(problem: &Problem) -> Html {
+pub(super) fn remedy(problem: &Problem) -> Html {
+    html! { @if let Some(remedy) = &problem.remedy { p.remedy { (prose_with_commands(remedy)) } } }
+}
+
+/// Renders a collapsed block with `texts`, and with the other problems that this one causes. Those end
+/// together with their cause, and need no remedy of their own.
+pub(super) fn details(problem: &Problem, texts: &[&Option<String>]) -> Html {
+    let consequences = problem.consequences.iter().map(|consequence| &consequence.description);
+    let texts: Vec<&String> = texts.iter().copied().flatten().chain(consequences).collect();
     html! {
-        @if !problem.consequences.is_empty() {
-            details {
-                summary { "Side effects (" (problem.consequences.len()) ")" }
-                @for consequence in &problem.consequences { p { (prose_with_commands(&consequence.description)) } }
-            }
-        }
+        @if !texts.is_empty() { details { summary { "Details" } @for text in texts { (paragraph(text)) } } }
     }
 }
 
@@ -55,7 +54,7 @@ pub(super) fn section(
                             div {
                                 (cause_and_remedy(problem, headline))
                                 (request.order_button_row(&offered_orders::for_problem(view, problem)))
-                                (consequences(problem))
+                                (details(problem, &[]))
                             }
                         }
                     }

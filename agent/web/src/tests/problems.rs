@@ -59,8 +59,8 @@ fn the_remedy_for_a_failed_fence_is_not_collapsed() {
         for (token, expected) in [("viewer", "palisade confirm b"), ("admin", "Unplug the power cords of b")]
         {
             let page = main_content(&server, "/", token).await;
-            let after_cause = between(&page, "until b is confirmed off.</p>", "</p>");
-            assert!(after_cause.contains(expected), "{token}: {page}");
+            let before_buttons = between(&page, "class=\"verdict", "class=\"act offers");
+            assert!(between(before_buttons, "class=\"remedy", "</p>").contains(expected), "{token}: {page}");
             assert_eq!(page.matches("bmc-b is broken").count(), 1, "{token}: {page}");
         }
     });
