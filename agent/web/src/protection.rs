@@ -40,7 +40,7 @@ pub(crate) fn rate_host(host: &HostStatus) -> Rating {
         HostState::Dead if host.has_left => rating(HealthState::Planned, "stopped"),
         HostState::Dead if host.is_rebooting => rating(HealthState::Alarm, "rebooting"),
         HostState::Dead => rating(HealthState::Alarm, "confirmed off"),
-        HostState::Away => rating(HealthState::Alarm, "offline"),
+        HostState::Away => rating(HealthState::Alarm, "restarting its agent"),
         HostState::Isolated => rating(HealthState::Down, "isolated"),
         HostState::Suspect if host.is_heard() => rating(HealthState::Down, "running, but not connected"),
         HostState::Suspect | HostState::Fencing if host.fence_delay_remaining_ms.is_some() => {
