@@ -150,7 +150,14 @@ const acts = {
     await shows(page, "li", "The plan asks: Are the users out?");
     // Another operator is quicker, and the next step fails.
     shell("! palisade plan answer drop yes 2>/dev/null");
+    const planPage = await page.context().newPage();
+    await planPage.goto(`${address}plans/drop`);
+    await shows(planPage, ".offers", "Skip the step");
+    await planPage.close();
     await enter(page, "#reason", "they are out");
+    await shows(page, "#fault", "the consequences have changed");
+    await shows(page, "li", "This answer will be rejected");
+    await enter(page, "#reason");
     await shows(page, "[role=status]", "rejected");
     await shows(page, "p", "the plan does not wait at question 1.1.0");
     const order = `-H 'Content-Type: application/json' -d '{"order": "plan-next", "about": "drop", "reason": "yes"}'`;

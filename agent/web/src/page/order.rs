@@ -252,10 +252,7 @@ fn plan_answer_buttons(request: &PageRequest, view: &ClusterView<'_>, tracked: &
         return Html::default();
     }
 
-    let is_final_question = matches!(run.state, PlanRunState::AwaitsAnswer(_))
-        && !run.asks_restore_time()
-        && run.step_index + 1 == run.steps.len();
-    if !is_final_question || !request.may_give(OrderKind::PlanNext) {
+    if !super::plan::asks_final_question(run) || !request.may_give(OrderKind::PlanNext) {
         return super::plan::buttons(request, plan_name, Some(run));
     }
     // Answering yes to the final question only ends the plan, so this form skips the confirmation page.

@@ -18,7 +18,7 @@ use serde::Deserialize;
 
 use super::time::mark_up_timestamps;
 use super::widgets::{capitalize, prose_with_commands, state_label};
-use super::{PageRequest, Tab, order, restore_point};
+use super::{PageRequest, Tab, order, plan, restore_point};
 use crate::orders::{self, NewOrder, OrderPreview};
 use crate::request_error::RequestError;
 use crate::view::{ClusterView, HealthState};
@@ -186,9 +186,7 @@ pub(super) async fn submit(
         Err(error) => return confirmation_page(&request, &form, Some(&error)).await,
     };
 
-    // Check the form id and the preview's digest, unless the order answers a plan's question. The agent
-    // accepts such an answer only once, and only while the plan is still asking that question.
-    if form.question.is_none() {
+    if !is_final_yes(&request, &form) {
         lock(&request.app.authenticator)
             .sessions
             .consume_form_id(&request.user.session_cookie, &form.form_id)?;
@@ -205,6 +203,22 @@ pub(super) async fn submit(
     };
     let id = orders::submit(&request.app, &request.user, new_order, None).await?;
     order::redirect_to(request, &id)
+}
+
+/// Whether the form answers yes to the last question of a plan, which the plan is asking right now.
+///
+/// That form is a single button without a confirmation page, so it has no id and no preview. It needs
+/// neither: the answer only ends the plan, and the agent accepts it only once. A fleet server submits the
+/// signed text instead of the form's fields, so there the fields say nothing about the order.
+fn is_final_yes(request: &PageRequest, form: &OrderForm) -> bool {
+    if request.app.source.is_fleet() || form.order != OrderKind::PlanNext.name || form.restore_point.is_some()
+    {
+        return false;
+    }
+    let clusters = lock(&request.app.clusters);
+    let Ok(view) = clusters.view(None, Instant::now()) else { return false };
+    let run = view.cluster.notes.plan_runs.get(&form.subject);
+    run.is_some_and(|run| plan::asks_final_question(run) && run.question() == form.question)
 }
 
 async fn parse_and_preview(

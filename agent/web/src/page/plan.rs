@@ -124,6 +124,13 @@ pub(super) fn buttons(request: &PageRequest, name: &str, run: Option<&PlanRun>) 
     })
 }
 
+/// Whether the run is waiting for a yes or no in its last step.
+pub(super) fn asks_final_question(run: &PlanRun) -> bool {
+    matches!(run.state, PlanRunState::AwaitsAnswer(_))
+        && !run.asks_restore_time()
+        && run.step_index + 1 == run.steps.len()
+}
+
 fn run_state_label(view: &ClusterView<'_>, run: &PlanRun) -> Html {
     let state = if run.awaits_operator() {
         HealthState::Alarm

@@ -3,6 +3,8 @@
 
 use std::time::SystemTime;
 
+use palisade_client::order::signed::{SignableOrder, VALIDITY_MAX};
+use palisade_config::OrderKind;
 use palisade_os::sync::lock;
 use palisade_testing::run_async;
 
@@ -113,6 +115,73 @@ fn invalid_requests_are_refused_and_counted() {
         assert_eq!(server.request("GET /", &[&anna], "").await.status, 200);
         write_tokens(&server.dir, &["viewer"]);
         assert_eq!(server.request("GET /", &[&anna], "").await.status, 401, "the token is revoked");
+    });
+}
+
+/// Adding the field `question` to a form must not exempt it from the single-use id or the preview check.
+#[test]
+fn a_form_with_a_question_is_checked_like_any_other() {
+    run_async(async {
+        let host_server = TestServer::with_status(healthy_status("edge", "a")).await;
+        let (outbox, _sent_orders) = tokio::sync::mpsc::channel(2);
+        let fleet_server = TestServer::start(ReportSource::Broker(outbox)).await;
+        fleet_server.add_report(healthy_status("edge", "a"));
+        let now = SystemTime::now();
+        let fence = SignableOrder {
+            cluster: "edge".to_owned(),
+            recipient_host: "a".to_owned(),
+            kind: OrderKind::Fence,
+            subject: "b".to_owned(),
+            duration_ms: 0,
+            restore_point: None,
+            question: None,
+            reason: "x".to_owned(),
+            nonce: "0".repeat(32),
+            created_at: now,
+            expires_at: now + VALIDITY_MAX,
+        };
+        let signed_fence: String = form_urlencoded::byte_serialize(fence.text().as_bytes()).collect();
+        let cases = [
+            (&fleet_server, format!("order=fence&about=b&signed={signed_fence}")),
+            (&fleet_server, format!("order=plan-next&about=tidy&signed={signed_fence}")),
+            (&host_server, "order=plan-undo&about=tidy".to_owned()),
+            (&host_server, "order=plan-next&about=tidy".to_owned()),
+            (&host_server, "order=fence&about=b".to_owned()),
+        ];
+
+        let mut statuses = Vec::new();
+        for (server, fields) in &cases {
+            let headers = [FORM_CONTENT, SAME_ORIGIN, &server.log_in("anna").await];
+            let body = format!("{fields}&question=1.1.0");
+            statuses.push(server.request("POST /orders", &headers, &body).await.status);
+        }
+        assert_eq!(statuses, [409; 5], "a form without an id must be refused");
+
+        let anna = host_server.log_in("anna").await;
+        let page = host_server
+            .request("GET /orders/new?order=plan-undo+tidy&question=1.1.0", &[&anna], "")
+            .await
+            .text;
+        let [form_id, preview_digest] =
+            ["form", "forecast"].map(|name| between(&page, &format!("name=\"{name}\" value=\""), "\""));
+        let headers = [FORM_CONTENT, SAME_ORIGIN, &anna];
+        let answer = |form_id, digest| {
+            format!("order=plan-undo&about=tidy&question=1.1.0&form={form_id}&forecast={digest}")
+        };
+        let second_page =
+            host_server.request("POST /orders", &headers, &answer(form_id, "earlier")).await.text;
+        assert!(second_page.contains("the consequences have changed"), "{second_page}");
+        for server in [&host_server, &fleet_server] {
+            assert_eq!(lock(&server.app.orders).iter_mut().count(), 0);
+        }
+
+        let valid_answer = answer(between(&second_page, "name=\"form\" value=\"", "\""), preview_digest);
+        for expected_status in [303, 409] {
+            assert_eq!(
+                host_server.request("POST /orders", &headers, &valid_answer).await.status,
+                expected_status
+            );
+        }
     });
 }
 
