@@ -6,8 +6,8 @@ import http from "node:http";
 import net from "node:net";
 
 import {
-  address, agent, api, card, choose, enter, errors, figure, give, inspect, isUnknown, logIn, loggedIn, read, serverMemory, serverPid, shell, shown,
-  shows, tabTo, timed, visitor,
+  address, agent, api, card, choose, chooseInList, enter, errors, figure, give, inspect, isUnknown, logIn, loggedIn, read, serverMemory, serverPid,
+  shell, shown, shows, tabTo, timed, visitor,
 } from "./helpers.mjs";
 import { overview } from "./overview.mjs";
 import { restores } from "./restores.mjs";
@@ -81,9 +81,10 @@ const acts = {
     await withoutScript.reload();
     for (const tab of [page, withoutScript]) {
       assert.equal(await tab.title(), "DOWN: db · lab");
-      assert.match(await tab.textContent(".verdict"), /^db is down for \d+ s.*Why.*c is lost.*You can/s);
-      assert.match(await tab.textContent(".phases"), /^Detected after .*Quorum holds 2 of 3.*Power off c.*Start db.*c rejoins/);
-      assert.match(await tab.textContent(card("c")), /db.*down, perhaps still here/);
+      assert.match(await tab.textContent(".verdict"), /^db is down for \d+ s.*c is lost.*/s);
+      await shows(tab, ".verdict > .remedy", "palisade confirm c");
+      assert.match(await tab.textContent(".phases"), /^Detected after .*Has quorum 2 of 3.*Power off c.*Start db.*c rejoins/);
+      assert.match(await tab.textContent(card("c")), /db.*may still be running/);
     }
   },
 
@@ -149,7 +150,14 @@ const acts = {
     await shows(page, "li", "The plan asks: Are the users out?");
     // Another operator is quicker, and the next step fails.
     shell("! palisade plan answer drop yes 2>/dev/null");
+    const planPage = await page.context().newPage();
+    await planPage.goto(`${address}plans/drop`);
+    await shows(planPage, ".offers", "Skip the step");
+    await planPage.close();
     await enter(page, "#reason", "they are out");
+    await shows(page, "#fault", "the consequences have changed");
+    await shows(page, "li", "This answer will be rejected");
+    await enter(page, "#reason");
     await shows(page, "[role=status]", "rejected");
     await shows(page, "p", "the plan does not wait at question 1.1.0");
     const order = `-H 'Content-Type: application/json' -d '{"order": "plan-next", "about": "drop", "reason": "yes"}'`;
@@ -203,8 +211,8 @@ const acts = {
     fs.writeFileSync("/srv/carl", shell("palisade web token carl --role drill"));
     const tab = await loggedIn("carl");
     await enter(tab, "th a:text-is('db')");
-    await shows(tab, ".offers", /^Drill its crash$/);
-    await choose(tab, "db", "Drill its crash");
+    await shows(tab, ".offers", /^Drill a crash$/);
+    await chooseInList(tab, "Drills", "Workload db", "Drill a crash");
     await give(tab, "audit");
     await enter(tab, "nav a:text('Drills')");
     await enter(tab, "a:text('Drill 1')");
@@ -222,8 +230,11 @@ const acts = {
     await shows(page, "dd", "<b>new disk</b>");
     await shows(page, "table", "db is stopped");
     await inspect(page);
-    await withoutScript.click("nav a:text('Actions')");
-    await shows(withoutScript, "main", "You can take no action");
+    await withoutScript.click("nav a:text('Audit log')");
+    await shows(withoutScript, "li", /Stop db.*by anna/);
+    await withoutScript.click("nav a:text('Overview')");
+    await shows(withoutScript, "h2", "Hosts");
+    assert.equal(await withoutScript.locator("a[href*='orders/new']").count(), 0);
   },
 
   // The order waits on b, and bert has a token only for the page of a.
@@ -231,18 +242,18 @@ const acts = {
     await choose(page, "", "Disarm fencing");
     await page.fill("#length", "2 Stunden");
     await enter(page, "#reason", "new switch");
-    await shows(page, "[role=alert]", "2 Stunden is not a valid length");
+    await shows(page, "[role=alert]", "2 Stunden is not a valid duration");
     await page.fill("#length", "2h");
     await enter(page, "#reason");
-    await shows(page, "[role=status]", "waits for a second operator");
+    await shows(page, "[role=status]", "waiting for a second operator");
     assert.deepEqual(await page.locator("main button").allTextContents(), ["Withdraw"]);
     assert.equal(agent("/v1/status").disarmed_ms, null);
   },
 
   async "approves-after-a-restart"() {
     const bert = await loggedIn("a-bert", {}, read("/srv/a-address"));
-    await enter(bert, "section:has(h2:text('Open actions')) a");
-    await shows(bert, "main", /new switch.*What is lost.*lost hosts are not fenced/s);
+    await enter(bert, "section:has(h2:text('Pending actions')) a");
+    await shows(bert, "main", /new switch.*Protection you lose.*lost hosts are not fenced/s);
     await inspect(bert);
     // As if bert had read other consequences.
     await bert.evaluate(() => {
@@ -258,7 +269,7 @@ const acts = {
     await enter(bert, `a[href$='${id}']`);
     await enter(bert, "button:text('Withdraw')");
     await page.goto(`${address}orders/${id}`);
-    await shows(page, "dd", "bert has withdrawn the action");
+    await shows(page, "dd", "bert withdrew the action");
     assert.equal(api("bert", `orders/${id}/approvals`, undefined, "POST").status, 409);
     await bert.context().close();
     await withoutScript.context().close();
@@ -273,19 +284,19 @@ const acts = {
     await choose(page, "c", "Drain");
     await shows(page, "li", /^workload db/);
     await give(page, "");
-    await enter(page, "a:text('To the host')");
+    await enter(page, "a:text('Go to the host')");
     await shows(page, ".verdict", "Host c is drained");
     await shows(page, "section:has(h2:text('Incidents'))", "c was fenced");
     await inspect(page);
     await choose(page, "c", "Undrain");
     await give(page, "");
-    await page.goto(`${address}orders/new?order=plan-run+power-down`);
+    await chooseInList(page, "Plans", "power-down", "Run the plan");
     await shows(page, ".verdict.alarm", "shuts down all hosts");
     await page.locator("button.down").waitFor();
   },
 
   async "restores-in-five-clicks"() {
-    await choose(page, "db", "Back up db now");
+    await chooseInList(page, "Backups", "db", "Back up now");
     await give(page, "");
     await page.goto(`${address}workloads/db`);
     await page.locator("a:text('Restore monday')").waitFor();
@@ -296,7 +307,7 @@ const acts = {
     await page.click("th a:text-is('db')");
     await page.locator("a:text('Restore monday')").waitFor();
     await inspect(page);
-    await page.click("a:text('Restore db to a time')");
+    await page.click("a:text-is('Restore…')");
     await page.locator("#at:focus").waitFor();
     await page.locator("button:text('Choose tuesday')").waitFor();
     await page.keyboard.type("2024-01-02 13:00 UTC");
@@ -371,7 +382,7 @@ const acts = {
   async "sees-ten-thousand"() {
     const stop = await fakeFleet(10000, (cluster) => (cluster === "site-9999" ? { quorate: false } : {}));
     try {
-      await shows(page, ".verdict", /^DOWN: 1 of 10001 clusters1 down, (1 with alarms, 9999|10000) well/);
+      await shows(page, ".verdict", /^DOWN: 1 of 10001 clusters1 down, (1 with alarms, 9999|10000) healthy/);
       assert.equal(await page.textContent(".fleet a"), "site-9999");
       await timed(page, "10,000 clusters", "");
       await enter(page, ".fleet a");
@@ -388,7 +399,7 @@ const acts = {
     const alarms = ["fence device bmc-b does not work: no answer"];
     const stop = await fakeFleet(999, (cluster) => (["site-017", "site-640"].includes(cluster) ? { alarms } : {}));
     try {
-      await shows(page, ".verdict", /Alarms in (2 of 1000 clusters2 with alarms, 998|3 of 1000 clusters3 with alarms, 997) well/);
+      await shows(page, ".verdict", /Alarms in (2 of 1000 clusters2 with alarms, 998|3 of 1000 clusters3 with alarms, 997) healthy/);
       await inspect(page, "fleet");
       await timed(page, "1,000 clusters", "");
       await timed(page, "a filter of 1,000 clusters", "?name=site-64");
@@ -398,7 +409,7 @@ const acts = {
     }
     await tabTo(page, "#name");
     await page.keyboard.type("LAB");
-    await shows(page, ".verdict", /(1 of 1 clusters|well1 well)/);
+    await shows(page, ".verdict", /(1 of 1 clusters|well1 healthy)/);
     await enter(page, "main a");
     await shows(page, `${card("c")} .runs`, "db");
   },

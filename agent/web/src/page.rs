@@ -18,6 +18,7 @@ mod login;
 mod order;
 mod order_form;
 pub(crate) mod plan;
+mod problems;
 mod protection;
 mod restore_point;
 mod running_restores;
@@ -116,12 +117,12 @@ impl FromRequestParts<Arc<App>> for PageRequest {
 enum Tab {
     Overview,
     /// A page that has no entry in the navigation bar.
-    HostOrWorkload,
+    Unlisted,
     Incidents,
     Backups,
     Drills,
     Plans,
-    Orders,
+    AuditLog,
 }
 
 struct Page {
@@ -161,14 +162,18 @@ impl PageRequest {
         let clusters = lock(&self.app.clusters);
         let view = clusters.view(self.cluster.as_deref(), Instant::now())?;
         let (title, main) = content(&view, clusters.source_error.as_deref())?;
-        let tabs = [
+        let mut tabs = vec![
             (Tab::Overview, "/", "Overview"),
             (Tab::Incidents, "/incidents", "Incidents"),
             (Tab::Backups, "/backups", "Backups"),
             (Tab::Drills, "/drills", "Drills"),
             (Tab::Plans, "/plans", "Plans"),
-            (Tab::Orders, "/orders", "Actions"),
+            (Tab::AuditLog, "/orders", "Audit log"),
         ];
+        // The broker provides no plans, only summaries of their runs. Without any, the page would be empty.
+        if self.app.source.is_fleet() && view.note_heads().iter().all(|note| note.plan_name().is_none()) {
+            tabs.retain(|(tab, ..)| *tab != Tab::Plans);
+        }
         let header = html! {
             @if self.app.source.is_fleet() {
                 a href=(self.address.link_to("/")) { "All clusters" } " " span.quiet { "/" } " "
@@ -181,8 +186,8 @@ impl PageRequest {
             }
             span.quiet {
                 @if let Some(report) = view.deciding_report {
-                    @if !view.is_fresh() { "last seen by host " (report.host) }
-                    @else { "seen by host " (report.host) @if !report.is_quorate { ", which has no quorum" } }
+                    @if !view.is_fresh() { "last report from host " (report.host) }
+                    @else { "reported by host " (report.host) @if !report.is_quorate { ", which has no quorum" } }
                     " · " (time_of_day_ago(report.age_ms(view.now)))
                 }
             }
@@ -223,8 +228,9 @@ impl PageRequest {
         }
     }
 
+    /// Renders a row of buttons, or nothing if the user may give none of the orders.
     fn order_button_row(&self, offers: &[OfferedOrder]) -> Html {
-        html! { p.act.offers { (self.order_buttons(offers)) } }
+        widgets::button_row(&self.order_buttons(offers))
     }
 
     fn order_buttons(&self, offers: &[OfferedOrder]) -> Html {
@@ -240,16 +246,16 @@ impl PageRequest {
 
     fn body(&self, page: &Page, refresh: Refresh) -> Html {
         html! {
-            header.top { a.skip href="#main" { "Skip to the content" } (page.header) }
+            header.top { a.skip href="#main" { "Skip to content" } (page.header) }
             main #main { (page.main) }
             footer.foot {
                 form method="post" action=(self.address.link_to("/logout")) {
-                    "Logged in as " (self.user.name) ", with the role " (self.user.role) "." button { "Log out" }
+                    "Logged in as " (self.user.name) " (role: " (self.user.role) ")" button { "Log out" }
                 }
             }
             // The stylesheet hides this notice until the page stops receiving updates.
             @if refresh == Refresh::Live {
-                div.beat role="alert" { p { "No update for 30 s. All that this page shows is unknown now." } }
+                div.beat role="alert" { p { "No update for 30 s. This page may be out of date." } }
             }
         }
     }
@@ -305,7 +311,7 @@ pub(crate) fn error_page(error: &RequestError, address: &PageAddress) -> Respons
     }
     let title = kind.status().canonical_reason().unwrap_or("Refused");
     let body = html! {
-        header.top { a href=(address.link_to("/")) { "To the start page" } }
+        header.top { a href=(address.link_to("/")) { "Back to the overview" } }
         main { section.verdict { h1 { (title) } p { (prose_with_commands(detail)) } } }
     };
     document(address, title, &body, Refresh::Never)

@@ -3,7 +3,9 @@
 
 mod fleet;
 mod guards;
+mod navigation;
 mod no_quorum;
+mod problems;
 mod sites;
 
 use std::net::SocketAddr;
@@ -62,11 +64,15 @@ pub(crate) fn healthy_status(cluster: &str, host: &str) -> Status {
 }
 
 /// Writes a token file in which each token's secret is the same as its name. The token `viewer` is read-only,
-/// and `old` has expired.
+/// `admin` has the role of that name, and `old` has expired.
 fn write_tokens(dir: &TempDir, names: &[&str]) {
     let token = |name: &&str| Token {
         name: (*name).to_owned(),
-        role: if *name == "viewer" { TokenRole::View } else { TokenRole::Operate },
+        role: match *name {
+            "viewer" => TokenRole::View,
+            "admin" => TokenRole::Admin,
+            _ => TokenRole::Operate,
+        },
         sha256: hash_secret(name),
         expires_at_unix_s: if *name == "old" { 1 } else { u64::MAX },
     };
@@ -104,11 +110,15 @@ impl TestServer {
     /// Starts a server that has one report, and whose agent cannot be reached.
     async fn with_status(status: Status) -> Self {
         let server = Self::start(ReportSource::Agent("/nonexistent".into())).await;
+        server.add_report(status);
+        server
+    }
+
+    fn add_report(&self, status: Status) {
         let cluster = status.cluster.clone();
         let host = status.host.clone();
         let report = HostReport::new(status, Duration::from_secs(600), Instant::now());
-        lock(&server.app.clusters).by_name.entry(cluster).or_default().reports.insert(host, report);
-        server
+        lock(&self.app.clusters).by_name.entry(cluster).or_default().reports.insert(host, report);
     }
 
     async fn connect(&self, source_ip: [u8; 4]) -> TcpStream {

@@ -7,13 +7,15 @@ use maud::{Html, html};
 use palisade_client::drills::{Drill, DrillVerdict};
 use palisade_client::duration::decimal_seconds;
 use palisade_client::notes::NoteHead;
+use palisade_client::status::Status;
 use palisade_config::OrderKind;
 
 use super::time::date_time_from_ms;
-use super::widgets::{prose_with_commands, state_label, table, text_markup};
+use super::widgets::{is_empty, prose_with_commands, state_label, table, text_markup};
 use super::{PageRequest, Tab, live_updates};
+use crate::offered_orders::{self, OfferedOrder};
 use crate::request_error::RequestError;
-use crate::view::HealthState;
+use crate::view::{ClusterView, HealthState};
 
 pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError> {
     live_updates::respond(request, live_updates::LIST_REFRESH_INTERVAL, |request| {
@@ -24,24 +26,58 @@ pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError>
             let should_show = |note: &&NoteHead| {
                 note.name == "schedule" || (note.drill_number().is_some() && drills.is_empty())
             };
+            let status = view.deciding_report.map(|report| report.status());
+            let stop_offer = status.and_then(offered_orders::drill_stop);
             let main = html! {
                 section.verdict {
                     h1 { "Drills" }
+                    p { "A drill causes a real failure on purpose, and measures how long the cluster takes to recover." }
                     @for note in view.note_heads().iter().filter(should_show) { p { (prose_with_commands(&note.summary)) } }
                     @if request.app.source.is_fleet() {
                         p { (prose_with_commands("For all reports, run `palisade drill report` on a host.")) }
                     }
-                    @if request.user.role.can_give(OrderKind::DrillHost) {
-                        p { "A drill begins on the page of its host or workload." }
-                    }
+                    (request.order_button_row(stop_offer.as_slice()))
                 }
-                @if !request.app.source.is_fleet() {
-                    (drill_table(&drills, |drill| Some(request.link(&format!("/drills/{}", drill.number)))))
+                div.grid {
+                    @if !request.app.source.is_fleet() {
+                        (drill_table(&drills, |drill| Some(request.link(&format!("/drills/{}", drill.number)))))
+                    }
+                    @if let Some(status) = status { (available_drills(request, view, status)) }
                 }
             };
             Ok(("Drills".to_owned(), main))
         })
     })
+}
+
+/// Renders the buttons that start a drill, with a row for each site, host and workload. Renders nothing if
+/// the user may not start drills.
+fn available_drills(request: &PageRequest, view: &ClusterView<'_>, status: &Status) -> Html {
+    let mut rows = Vec::new();
+    let mut add_row = |target: Html, offers: &[OfferedOrder]| {
+        let buttons = request.order_button_row(offers);
+        if !is_empty(&buttons) {
+            rows.push(vec![target, buttons]);
+        }
+    };
+    for site in &status.sites {
+        add_row(html! { "Site " (site.name) }, &offered_orders::site_drills(&site.name));
+    }
+    for host in &status.hosts {
+        add_row(html! { "Host " (request.host_link(&host.name)) }, &offered_orders::host_drills(view, host));
+    }
+    for workload in &status.workloads {
+        let target = html! { "Workload " (request.workload_link(&workload.name)) };
+        add_row(target, offered_orders::workload_drill(workload).as_slice());
+    }
+    html! {
+        @if !rows.is_empty() {
+            section #new-drill {
+                h2 { "Run a drill " small { "You see a preview before anything happens" } }
+                (table("Run a drill", &["Target", "Actions"], &rows))
+            }
+        }
+    }
 }
 
 pub(super) async fn show(request: PageRequest, Path(number): Path<String>) -> Result<Response, RequestError> {
@@ -84,11 +120,11 @@ pub(crate) fn drill_table(drills: &[&Drill], report_url: impl Fn(&Drill) -> Opti
         ]
     };
     let rows: Vec<_> = drills.iter().map(row).collect();
-    let columns = ["Drill", "Verdict", "Began", "Fault", "Result"];
+    let columns = ["Drill", "Verdict", "Started", "Fault", "Result"];
     html! {
         section.card {
             h2 { "All drills" }
-            @if rows.is_empty() { p.quiet { "None is known" } } @else { (table("All drills", &columns, &rows)) }
+            @if rows.is_empty() { p.quiet { "No drills have run yet." } } @else { (table("All drills", &columns, &rows)) }
         }
     }
 }
@@ -109,7 +145,7 @@ pub(crate) fn report(drill: &Drill, cluster: &str, stop_button: Option<Html>) ->
                     @if let Some(ended_ms) = drill.ended_ms { " to " (date_time_from_ms(ended_ms)) }
                 }
                 dt { "By" }
-                dd { (prose_with_commands(&drill.ordered_by)) ", with the reason “" (drill.reason) "”" }
+                dd { (prose_with_commands(&drill.ordered_by)) ". Reason: “" (drill.reason) "”" }
             }
             @if let Some(stop_button) = stop_button { p.act.offers { (stop_button) } }
         }
@@ -142,7 +178,7 @@ fn measurements(drill: &Drill) -> Html {
         .flat_map(|workload| workload.request_description.iter().chain(&workload.reason));
     html! {
         section {
-            h2 { "Recovery and data loss " small { "as the clients have seen it" } }
+            h2 { "Recovery and data loss " small { "as seen by clients" } }
             (table("Recovery and data loss", &["Workload", "Verdict", "Clients back after", "Data lost"], &rows))
             @for remark in remarks { p { (prose_with_commands(remark)) } }
         }
@@ -153,7 +189,7 @@ fn verification_instructions(drill: &Drill) -> Html {
     let file = format!("drill-{}.cert", drill.number);
     let export_command = format!("palisade drill report {} --certificate {file}", drill.number);
     let instructions = format!(
-        "The audit logs of the hosts have this report. Export it with `{export_command}` and check the file on any machine with `palisade audit verify {file}`"
+        "This report is stored in the hosts' audit logs. Export it with `{export_command}` and verify the file on any machine with `palisade audit verify {file}`"
     );
-    html! { section { h2 { "How to check this report" } p { (prose_with_commands(&instructions)) } } }
+    html! { section { h2 { "How to verify this report" } p { (prose_with_commands(&instructions)) } } }
 }

@@ -14,7 +14,9 @@ use super::widgets::{
     capitalize, format_ago, prose_with_commands, rating_label, state_label, text_markup, titled_table,
     value_with_freshness,
 };
-use super::{PageRequest, Tab, backups, cluster, incident, live_updates, order, unprotected_guests};
+use super::{
+    PageRequest, Tab, backups, cluster, incident, live_updates, order, problems, unprotected_guests,
+};
 use crate::request_error::RequestError;
 use crate::view::{ClusterView, HealthState, ViewScope};
 use crate::{offered_orders, protection};
@@ -24,7 +26,7 @@ const MAX_VISIBLE_READINGS: usize = 6;
 
 pub(super) async fn show(request: PageRequest, Path(name): Path<String>) -> Result<Response, RequestError> {
     live_updates::respond(request, live_updates::CLUSTER_REFRESH_INTERVAL, move |request| {
-        request.page(Tab::HostOrWorkload, |view, _| title_and_content(request, view, &name))
+        request.page(Tab::Unlisted, |view, _| title_and_content(request, view, &name))
     })
 }
 
@@ -41,11 +43,11 @@ fn title_and_content(
         cluster::scope_header(request, view, scope, headline, &offered_orders::for_host(view, host));
 
     let cards = ClusterCards { request, view, status: &view.status_with_replicas(report.status()) };
-    let findings = view.findings.iter().filter(|finding| scope.contains_finding(finding));
+    let findings: Vec<_> = view.findings.iter().filter(|finding| scope.contains_finding(finding)).collect();
     let main = html! {
         (verdict)
         div.grid {
-            (cluster::alarms(request, view, findings))
+            (problems::section(request, view, "Problems", &title, &findings))
             (overview_section(&cards, host))
             section.half { h2 { "Workloads and replicas" } (cards.workloads(host, usize::MAX)) }
             (unprotected_guests::section(request, view, &[cards.status.unprotected_on(name)]))
@@ -54,7 +56,7 @@ fn title_and_content(
             (probe_table(view, name))
             (backups::section(request, view, scope))
             (incident::section(request, view, scope, cluster::MAX_LISTED_ENTRIES))
-            (order::past_orders(view, scope, cluster::MAX_LISTED_ENTRIES))
+            (order::past_orders(view, scope, "Audit log", cluster::MAX_LISTED_ENTRIES))
         }
     };
     Ok((title, main))
@@ -88,7 +90,7 @@ fn overview_section(cards: &ClusterCards<'_>, host: &HostStatus) -> Html {
                 }
                 dt { "Version" } dd { (version) }
                 @if let Some(site) = &host.site { dt { "Site" } dd { (site) } }
-                dt { "Safeguards" } dd { (value_with_freshness(view.is_fresh(), &cards.fencing_summary(host))) }
+                dt { "Fencing" } dd { (value_with_freshness(view.is_fresh(), &cards.fencing_summary(host))) }
             }
         }
     }
@@ -105,7 +107,7 @@ fn fence_device_table(view: &ClusterView<'_>, host: &HostStatus) -> Html {
             text_markup(format_ago(path.verified_ago_ms)),
         ]);
     }
-    titled_table("Fence devices", &["Device", "State", "Last passed test"], &rows)
+    titled_table("Fence devices", &["Device", "State", "Last successful test"], &rows)
 }
 
 /// Renders one row for each group of hardware parts, such as drives or fans.
@@ -143,13 +145,13 @@ fn hardware_table(view: &ClusterView<'_>, host: &str) -> Html {
 fn probe_table(view: &ClusterView<'_>, host: &str) -> Html {
     let row = |ProbeReport { name, verdict, reason, policy, sample_age_ms, .. }: &ProbeReport| {
         let state = match verdict {
-            ProbeVerdict::Healthy => state_label(HealthState::Healthy, "passes"),
-            ProbeVerdict::Degraded => state_label(HealthState::Alarm, "warns"),
-            ProbeVerdict::Failed => state_label(HealthState::Alarm, "fails"),
+            ProbeVerdict::Healthy => state_label(HealthState::Healthy, "OK"),
+            ProbeVerdict::Degraded => state_label(HealthState::Alarm, "warning"),
+            ProbeVerdict::Failed => state_label(HealthState::Alarm, "failing"),
             ProbeVerdict::Unknown => state_label(HealthState::Unknown, "no result"),
         };
         let consequence = match policy {
-            FailurePolicy::Report => "alarm",
+            FailurePolicy::Report => "an alarm is raised",
             FailurePolicy::Drain => "the host is drained",
             FailurePolicy::SelfFence => "the host reboots",
         };
@@ -162,5 +164,5 @@ fn probe_table(view: &ClusterView<'_>, host: &str) -> Html {
     };
     let probes = view.fresh_load(host).into_iter().flat_map(|load| &load.usage.probes);
     let rows: Vec<_> = probes.filter(|probe| summary::should_show_probe(probe)).map(row).collect();
-    titled_table("Probes", &["Probe", "State", "If it fails", "Checked"], &rows)
+    titled_table("Probes", &["Probe", "State", "If it fails", "Last checked"], &rows)
 }

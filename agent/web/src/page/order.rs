@@ -12,10 +12,9 @@ use palisade_os::sync::lock;
 
 use super::time::{date_time, mark_up_timestamps, precise_time};
 use super::widgets::{
-    capitalize, is_empty, progress_bar, prose_with_commands, state_label, table, text_markup,
+    capitalize, is_empty, progress_bar, prose_with_commands, state_label, text_markup, titled_table,
 };
 use super::{PageRequest, Tab, live_updates, order_form, url_encode};
-use crate::offered_orders;
 use crate::orders::{self, OrderOutcome, OrderPreview, OrderStage, TrackedOrder};
 use crate::request_error::RequestError;
 use crate::view::{ClusterView, HealthState, ViewScope};
@@ -26,23 +25,22 @@ const MAX_PAST_ORDERS: usize = 50;
 pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError> {
     live_updates::respond(request, live_updates::LIST_REFRESH_INTERVAL, |request| {
         let items = order_list_items(request, |_| true);
-        request.page(Tab::Orders, |view, _| {
+        request.page(Tab::AuditLog, |view, _| {
+            let past_orders = past_orders(view, ViewScope::All, "All operator actions", MAX_PAST_ORDERS);
             let main = html! {
                 section.verdict {
-                    h1 { "Actions" }
-                    @if let Err(error) = request.user.check_may_order() {
-                        p { "You can take no action, because " (error.detail) "." }
-                    } @else if let Some(report) = view.deciding_report {
-                        p { "The actions for a host or a workload are on its page. Each action first shows what it would do." }
-                        (request.order_button_row(&offered_orders::for_cluster(report.status())))
+                    h1 { "Audit log" }
+                    p {
+                        @if is_empty(&items) && is_empty(&past_orders) { "No operator actions have been recorded yet." }
+                        @else { "What operators have done recently, newest first." }
                     }
                 }
                 div.grid {
-                    section { h2 { "Started here" } ul.list { @if is_empty(&items) { li.quiet { "None" } } (items) } }
-                    (past_orders(view, ViewScope::All, MAX_PAST_ORDERS))
+                    @if !is_empty(&items) { section { h2 { "Submitted in this web UI" } ul.list { (items) } } }
+                    (past_orders)
                 }
             };
-            Ok(("Actions".to_owned(), main))
+            Ok(("Audit log".to_owned(), main))
         })
     })
 }
@@ -50,7 +48,7 @@ pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError>
 /// Renders the orders that are awaiting approval or still in progress.
 pub(super) fn open_orders(request: &PageRequest) -> Html {
     let items = order_list_items(request, |order| order.outcome == OrderOutcome::Pending);
-    html! { @if !is_empty(&items) { section { h2 { "Open actions" } ul.list { (items) } } } }
+    html! { @if !is_empty(&items) { section { h2 { "Pending actions" } ul.list { (items) } } } }
 }
 
 /// Renders a list item for each order in the store that is for the selected cluster and matches `filter`.
@@ -73,7 +71,7 @@ fn order_list_items(request: &PageRequest, filter: impl Fn(&TrackedOrder) -> boo
 }
 
 /// Renders the orders in the hosts' audit logs, including those given through the CLI or another web server.
-pub(super) fn past_orders(view: &ClusterView<'_>, scope: ViewScope<'_>, limit: usize) -> Html {
+pub(super) fn past_orders(view: &ClusterView<'_>, scope: ViewScope<'_>, title: &str, limit: usize) -> Html {
     let orders = &view.cluster.journal_history.summary.operator_orders;
     let in_scope = orders
         .iter()
@@ -86,11 +84,7 @@ pub(super) fn past_orders(view: &ClusterView<'_>, scope: ViewScope<'_>, limit: u
         };
         rows.push(vec![date_time(time), description, prose_with_commands(&order.ordered_by)]);
     }
-    html! {
-        @if !rows.is_empty() {
-            section { h2 { "Audit log" } (table("Audit log", &["When", "Action", "By"], &rows)) }
-        }
-    }
+    titled_table(title, &["When", "Action", "By"], &rows)
 }
 
 /// The parameters of an approval. They ensure that the order's consequences have not changed since the
@@ -158,7 +152,7 @@ pub(super) async fn show(
         let preview = if tracked.stage == OrderStage::AwaitingApproval { preview.as_ref() } else { None };
         let title = capitalize(&tracked.describe());
         let has_failed = tracked.outcome == OrderOutcome::Failed && tracked.stage != OrderStage::Withdrawn;
-        request.page(Tab::Orders, |view, _| {
+        request.page(Tab::AuditLog, |view, _| {
             let main = html! {
                 section.verdict.down[has_failed] {
                     h1 { (mark_up_timestamps(&title)) }
@@ -210,7 +204,7 @@ fn order_facts(view: &ClusterView<'_>, tracked: &TrackedOrder) -> Html {
                 }
             }
             dt { "Started" } dd { (author_and_time(tracked)) }
-            @if order.kind.has_duration { dt { "For" } dd { (format_duration(order.duration_ms)) } }
+            @if order.kind.has_duration { dt { "Duration" } dd { (format_duration(order.duration_ms)) } }
             dt { "Reason" } dd { (order.reason) }
         }
     }
@@ -224,9 +218,7 @@ fn follow_up_section(request: &PageRequest, tracked: &TrackedOrder) -> Html {
             vec![precise_time(&record.time), text_markup(&record.host), prose_with_commands(&record.text)]
         })
         .collect();
-    html! {
-        @if !rows.is_empty() { section { h2 { "Steps" } (table("Steps", &["Time", "Host", "What"], &rows)) } }
-    }
+    titled_table("Steps", &["Time", "Host", "Event"], &rows)
 }
 
 /// Renders the buttons to approve or withdraw an order. Operators cannot approve their own orders.
@@ -260,10 +252,7 @@ fn plan_answer_buttons(request: &PageRequest, view: &ClusterView<'_>, tracked: &
         return Html::default();
     }
 
-    let is_final_question = matches!(run.state, PlanRunState::AwaitsAnswer(_))
-        && !run.asks_restore_time()
-        && run.step_index + 1 == run.steps.len();
-    if !is_final_question || !request.may_give(OrderKind::PlanNext) {
+    if !super::plan::asks_final_question(run) || !request.may_give(OrderKind::PlanNext) {
         return super::plan::buttons(request, plan_name, Some(run));
     }
     // Answering yes to the final question only ends the plan, so this form skips the confirmation page.
@@ -281,12 +270,12 @@ fn plan_answer_buttons(request: &PageRequest, view: &ClusterView<'_>, tracked: &
 fn subject_link(request: &PageRequest, tracked: &TrackedOrder) -> Html {
     let name = url_encode(&tracked.order.subject);
     let (path, label) = match tracked.order.kind.subject_kind() {
-        _ if tracked.order.kind.is_drill() => ("/drills".to_owned(), "To the drills"),
-        SubjectKind::Plan if !request.app.source.is_fleet() => (format!("/plans/{name}"), "To the plan"),
-        SubjectKind::Host => (format!("/hosts/{name}"), "To the host"),
-        SubjectKind::Workload => (format!("/workloads/{name}"), "To the workload"),
+        _ if tracked.order.kind.is_drill() => ("/drills".to_owned(), "Go to the drills"),
+        SubjectKind::Plan if !request.app.source.is_fleet() => (format!("/plans/{name}"), "Go to the plan"),
+        SubjectKind::Host => (format!("/hosts/{name}"), "Go to the host"),
+        SubjectKind::Workload => (format!("/workloads/{name}"), "Go to the workload"),
         SubjectKind::Plan | SubjectKind::Site | SubjectKind::Backup | SubjectKind::Nothing => {
-            ("/".to_owned(), "To the cluster")
+            ("/".to_owned(), "Go to the overview")
         }
     };
     html! { p { a href=(request.link(&path)) { (label) } } }
@@ -294,7 +283,7 @@ fn subject_link(request: &PageRequest, tracked: &TrackedOrder) -> Html {
 
 fn outcome_label(outcome: OrderOutcome) -> Html {
     match outcome {
-        OrderOutcome::Pending => state_label(HealthState::Planned, "under way"),
+        OrderOutcome::Pending => state_label(HealthState::Planned, "in progress"),
         OrderOutcome::Done => state_label(HealthState::Healthy, "done"),
         OrderOutcome::Failed => state_label(HealthState::Down, "failed"),
     }
@@ -302,7 +291,7 @@ fn outcome_label(outcome: OrderOutcome) -> Html {
 
 fn stage_label(stage: OrderStage) -> Html {
     match stage {
-        OrderStage::AwaitingApproval => state_label(HealthState::Alarm, "waits for a second operator"),
+        OrderStage::AwaitingApproval => state_label(HealthState::Alarm, "waiting for a second operator"),
         OrderStage::Sent => state_label(HealthState::Planned, "sent"),
         OrderStage::Accepted => state_label(HealthState::Healthy, "accepted"),
         OrderStage::Rejected => state_label(HealthState::Down, "rejected"),

@@ -18,7 +18,7 @@ use serde::Deserialize;
 
 use super::time::mark_up_timestamps;
 use super::widgets::{capitalize, prose_with_commands, state_label};
-use super::{PageRequest, Tab, order, restore_point};
+use super::{PageRequest, Tab, order, plan, restore_point};
 use crate::orders::{self, NewOrder, OrderPreview};
 use crate::request_error::RequestError;
 use crate::view::{ClusterView, HealthState};
@@ -29,8 +29,7 @@ const DEFAULT_DURATION: &str = "1h";
 /// the browser would scroll past the preview.
 const MAX_SENTENCES_WITH_AUTOFOCUS: usize = 8;
 
-pub(super) const PREVIEW_CHANGED_MESSAGE: &str =
-    "Nothing was done, because the consequences have changed since you read them. Read them again.";
+pub(super) const PREVIEW_CHANGED_MESSAGE: &str = "Nothing was done, because the consequences have changed since the page was loaded. Review them, and confirm again.";
 
 /// The fields of the form. The query of a link to the form has a subset of them.
 #[derive(Default, Deserialize)]
@@ -90,7 +89,7 @@ impl OrderForm {
         let duration_ms = match self.duration.trim() {
             "" => 0,
             text => parse_duration(text).map(|duration| duration.0).ok_or_else(|| {
-                format!("`{text}` is not a valid length of time. Write it like 30min or 2h")
+                format!("`{text}` is not a valid duration. Use a value such as 30min or 2h")
             })?,
         };
         if self.order == OrderKind::Confirm.name {
@@ -98,7 +97,7 @@ impl OrderForm {
                 self.typed_host_name.trim() == self.subject && check_reason(&self.operator_checks).is_ok();
             if !is_complete {
                 return Err(format!(
-                    "Nothing was done. Say what you have checked, and type the name `{}`",
+                    "Nothing was done. Describe how you verified that the host is off, and type the name `{}`",
                     self.subject
                 ));
             }
@@ -158,7 +157,7 @@ pub(super) async fn show(
     if let Some(input) = &point_input
         && let Err(error) = restore_point::parse(input)
     {
-        let page = request.page(Tab::Orders, |view, _| {
+        let page = request.page(Tab::Unlisted, |view, _| {
             Ok(restore_point::form(&request, view, &query.order, subject, question, input, &error))
         })?;
         return Ok(request.static_response(&page));
@@ -187,9 +186,7 @@ pub(super) async fn submit(
         Err(error) => return confirmation_page(&request, &form, Some(&error)).await,
     };
 
-    // Check the form id and the preview's digest, unless the order answers a plan's question. The agent
-    // accepts such an answer only once, and only while the plan is still asking that question.
-    if form.question.is_none() {
+    if !is_final_yes(&request, &form) {
         lock(&request.app.authenticator)
             .sessions
             .consume_form_id(&request.user.session_cookie, &form.form_id)?;
@@ -206,6 +203,22 @@ pub(super) async fn submit(
     };
     let id = orders::submit(&request.app, &request.user, new_order, None).await?;
     order::redirect_to(request, &id)
+}
+
+/// Whether the form answers yes to the last question of a plan, which the plan is asking right now.
+///
+/// That form is a single button without a confirmation page, so it has no id and no preview. It needs
+/// neither: the answer only ends the plan, and the agent accepts it only once. A fleet server submits the
+/// signed text instead of the form's fields, so there the fields say nothing about the order.
+fn is_final_yes(request: &PageRequest, form: &OrderForm) -> bool {
+    if request.app.source.is_fleet() || form.order != OrderKind::PlanNext.name || form.restore_point.is_some()
+    {
+        return false;
+    }
+    let clusters = lock(&request.app.clusters);
+    let Ok(view) = clusters.view(None, Instant::now()) else { return false };
+    let run = view.cluster.notes.plan_runs.get(&form.subject);
+    run.is_some_and(|run| plan::asks_final_question(run) && run.question() == form.question)
 }
 
 async fn parse_and_preview(
@@ -233,7 +246,7 @@ async fn confirmation_page(
 ) -> Result<Response, RequestError> {
     let (order, preview) = parse_and_preview(request, values).await?;
     let form_id = lock(&request.app.authenticator).sessions.issue_form_id(&request.user.session_cookie)?;
-    let page = request.page(Tab::Orders, |view, _| {
+    let page = request.page(Tab::Unlisted, |view, _| {
         let title = capitalize(&orders::describe_order(&order));
         let main = html! {
             section.verdict.alarm[preview.is_dangerous()] {
@@ -253,7 +266,7 @@ async fn confirmation_page(
                         @else { (input_fields(&order, values, &preview, error)) }
                         div.act {
                             button.down[preview.is_dangerous()] { (mark_up_timestamps(&title)) } " "
-                            a href=(request.link("/")) { "Do nothing" }
+                            a href=(request.link("/")) { "Cancel" }
                         }
                     }
                 }
@@ -285,7 +298,7 @@ pub(super) fn warnings(preview: &OrderPreview) -> Html {
 
 pub(super) fn consequences(preview: &OrderPreview) -> Html {
     html! {
-        @for (title, sentences) in [("What is lost", &preview.protection_losses), ("What happens", &preview.consequences)] {
+        @for (title, sentences) in [("Protection you lose", &preview.protection_losses), ("What will happen", &preview.consequences)] {
             @if !sentences.is_empty() {
                 section {
                     h2 { (title) }
@@ -321,26 +334,26 @@ fn input_fields(
     let should_focus_reason = is_preview_short && error.is_none() && order.kind != OrderKind::Confirm;
     html! {
         @if order.kind == OrderKind::Confirm {
-            label for="checked" { "What have you checked?" }
-            p.hint #checks { "Such as: both power cords are out." }
+            label for="checked" { "How did you verify that the host is off?" }
+            p.hint #checks { "For example: both power cords are unplugged." }
             input #checked name="checked" value=(values.operator_checks) required maxlength=(REASON_CHARS_MAX)
                 autocomplete="off" aria-describedby="checks";
-            label for="even_if_on" { "If a power device reports on" }
-            p.hint #power { "A PDU also reports on after the power cords are pulled. The audit log records an override." }
+            label for="even_if_on" { "If a fence device reports that the power is on" }
+            p.hint #power { "A PDU outlet stays on even if the host's power cords are unplugged. An override is recorded in the audit log." }
             select #even_if_on name="even_if_on" aria-describedby="power" {
                 option value="false" { "Reject this action" }
                 option value="true" selected[values.even_if_on] { "Confirm anyway (--even-if-on)" }
             }
-            label for="typed" { "Type the name of the host" }
+            label for="typed" { "Type the host name to confirm" }
             input #typed name="typed" required autocomplete="off" autocapitalize="none" spellcheck="false";
         }
         @if order.kind.has_duration {
-            label for="length" { "For how long" }
-            p.hint { "The text above assumes " (DEFAULT_DURATION) "." }
+            label for="length" { "Duration" }
+            p.hint { "The preview above assumes " (DEFAULT_DURATION) "." }
             input #length name="length" value=(values.duration) required autocomplete="off";
         }
         label for="reason" { "Reason" @if !preview.is_dangerous() { " (optional)" } }
-        p.hint #hint { "The audit log keeps it, with your name and the time." }
+        p.hint #hint { "Recorded in the audit log, with your name and the time." }
         input #reason name="reason" value=(values.reason) required[preview.is_dangerous()] autofocus[should_focus_reason]
             maxlength=(REASON_CHARS_MAX) autocomplete="off" aria-describedby="hint";
     }
@@ -362,7 +375,7 @@ fn signed_order_fields(view: &ClusterView<'_>, order: &UnresolvedOrder, values: 
     html! {
         label for="signed" { "Signed command" }
         p.hint #hint {
-            "Hosts accept only signed commands from the broker. Run this command where your key is, and paste its output: "
+            "Hosts accept only signed commands from the broker. Run this command on the machine that has your key, and paste its output: "
             code.cmd {
                 "palisade order make " (kind_and_subject.trim()) " --cluster " (view.name) " --to " (recipient)
                 (duration_option) (at_option) (question_option) " --reason TEXT --key FILE"

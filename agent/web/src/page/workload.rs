@@ -17,7 +17,9 @@ use super::widgets::{
     Column, TableStyle, join_names, progress_bar, prose_with_commands, rating_label, state_label,
     styled_table, table, text_markup, titled_table, value_with_freshness,
 };
-use super::{PageRequest, Tab, backups, chart, incident, live_updates, order, protection, url_encode};
+use super::{
+    PageRequest, Tab, backups, chart, incident, live_updates, order, problems, protection, url_encode,
+};
 use crate::history::{PERIODS_DAYS, now_ms};
 use crate::offered_orders;
 use crate::orders::ByteProgress;
@@ -31,7 +33,7 @@ const MAX_PLANNED_OUTAGES: usize = 5;
 
 pub(super) async fn show(request: PageRequest, Path(name): Path<String>) -> Result<Response, RequestError> {
     live_updates::respond(request, live_updates::CLUSTER_REFRESH_INTERVAL, move |request| {
-        request.page(Tab::HostOrWorkload, |view, _| title_and_content(request, view, &name))
+        request.page(Tab::Unlisted, |view, _| title_and_content(request, view, &name))
     })
 }
 
@@ -49,23 +51,23 @@ fn title_and_content(
     // The sections below also need what the other hosts report about their replicas.
     let merged_status = view.status_with_replicas(report.status());
     let workload = merged_status.workload_named(name).unwrap_or(workload);
-    let findings = view.findings.iter().filter(|finding| scope.contains_finding(finding));
+    let findings: Vec<_> = view.findings.iter().filter(|finding| scope.contains_finding(finding)).collect();
     let main = html! {
         (verdict)
         div.grid {
-            (cluster::alarms(request, view, findings))
+            (problems::section(request, view, "Problems", &title, &findings))
             (overview_section(request, view, workload))
             (protection_section(request, view, workload))
             (replica_table(request, view, workload))
             (backups::section(request, view, scope))
             (restore_point_sections(request, view, scope))
             @if request.app.source.is_fleet() {
-                p { "The web UI of each host has the outages of " (name) ", and can move it and back it up." }
+                p { "To see the outages of " (name) ", move it or back it up, open the web UI on one of the cluster's hosts." }
             } @else {
                 (outage_sections(view, workload, &view.cluster.journal_history.unread_hosts(report.status())))
             }
             (incident::section(request, view, scope, MAX_LISTED_ENTRIES))
-            (order::past_orders(view, scope, MAX_LISTED_ENTRIES))
+            (order::past_orders(view, scope, "Audit log", MAX_LISTED_ENTRIES))
         }
     };
     Ok((title, main))
@@ -84,7 +86,7 @@ fn headline(view: &ClusterView<'_>, status: &Status, workload: &WorkloadStatus) 
     } else if workload.unmanaged_remaining_ms.is_some() {
         rating(HealthState::Planned, format!("{name} is unmanaged"))
     } else if let Some(host) = running_host {
-        rating(HealthState::Healthy, format!("{name} runs on {host}"))
+        rating(HealthState::Healthy, format!("{name} is running on {host}"))
     } else if let Some(host) = host_in_fence_delay(status, workload) {
         rating(
             HealthState::Alarm,
@@ -113,16 +115,16 @@ fn overview_section(request: &PageRequest, view: &ClusterView<'_>, workload: &Wo
                 @for address in &workload.addresses {
                     dt { "Virtual IP" } dd { (address.ip) @if let Some(site) = &address.site { " at " (site) } }
                 }
-                @if let Some(inventory) = inventory { dt { "Its hosts" } dd { (join_names(&inventory.hosts, "none")) } }
+                @if let Some(inventory) = inventory { dt { "Allowed hosts" } dd { (join_names(&inventory.hosts, "none")) } }
                 @if let Some(host) = workload.running_host() {
                     @let location = html! {
                         (request.host_link(host))
                         @if let Some(ms) = workload.running_for_ms { ", for " (format_whole_duration(ms)) }
                     };
-                    dt { "Runs on" } dd { (value_with_freshness(view.is_fresh(), &location)) }
+                    dt { "Running on" } dd { (value_with_freshness(view.is_fresh(), &location)) }
                 }
                 @if let Some(migration) = migration {
-                    dt { "Migrates to" }
+                    dt { "Migrating to" }
                     dd { (migration.target_host) " " (progress_bar(ByteProgress::from_migration(migration))) }
                 }
             }
@@ -162,7 +164,7 @@ fn replica_table(request: &PageRequest, view: &ClusterView<'_>, workload: &Workl
     };
     let rows: Vec<_> =
         workload.replication.iter().flat_map(|replication| &replication.replicas).map(row).collect();
-    titled_table("Replication", &["Host", "State", "Lag", "Remarks"], &rows)
+    titled_table("Replication", &["Host", "State", "Lag", "Notes"], &rows)
 }
 
 /// Renders a section for each backup in `scope`, with the snapshots that can be restored.
@@ -180,7 +182,7 @@ fn restore_point_sections(request: &PageRequest, view: &ClusterView<'_>, scope: 
                     (snapshot_table(request, view, backup.name, newest))
                     @if !older.is_empty() {
                         details {
-                            summary { (older.len()) " older ones" }
+                            summary { (older.len()) " older" }
                             (snapshot_table(request, view, backup.name, older))
                         }
                     }
@@ -215,8 +217,8 @@ fn snapshot_table(
         ]
     };
     let rows: Vec<_> = snapshots.iter().map(row).collect();
-    let columns = ["Made", "Restore tested", "Snapshot"].map(Column::text);
-    styled_table(&format!("Backups {backup_name} to restore"), TableStyle::Plain, &columns, &rows)
+    let columns = ["Created", "Restore tested", "Snapshot"].map(Column::text);
+    styled_table(&format!("Restore points of {backup_name}"), TableStyle::Plain, &columns, &rows)
 }
 
 /// Renders the availability charts and the list of outages. `unread_hosts` are those whose audit log is
@@ -243,8 +245,8 @@ fn outage_sections(view: &ClusterView<'_>, workload: &WorkloadStatus, unread_hos
         }
         @if !rows.is_empty() {
             section {
-                h2 { "Outages " small { "and the last planned interruptions" } }
-                (table("Outages", &["Began", "Lasted", "Kind", "Why"], &rows))
+                h2 { "Outages " small { "and recent planned downtime" } }
+                (table("Outages", &["Started", "Duration", "Type", "Cause"], &rows))
             }
         }
     }
