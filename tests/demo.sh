@@ -1,6 +1,6 @@
 #!/bin/sh
 # The demonstration: installs what is missing, builds, pulls a cable, and lets a host hang in front of you.
-#   sh tests/demo.sh [--records]    with --records, it also lists each step of the failover
+#   sh tests/demo.sh [--records]    with --records, it also lists every audit record of the failover
 #   sh tests/demo.sh --stay         starts a cluster with its web UI, and opens a shell in which you break it yourself
 set -eu
 cd "$(dirname "$0")/.."

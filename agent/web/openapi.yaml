@@ -473,7 +473,14 @@ components:
         host: { type: string }
         workload: { type: string }
         cause: { type: string }
-        headline: { type: string }
+        summary:
+          type: object
+          required: [result, steps, notes]
+          properties:
+            result: { type: string }
+            steps: { type: array, items: { type: object, required: [time, text] } }
+            notes: { type: array, items: { type: string } }
+        headline: { type: string, description: The summary in one line }
         since: { type: [string, "null"], format: date-time }
         told_by: { type: array, items: { type: string } }
         steps:

@@ -81,7 +81,7 @@ const acts = {
     await withoutScript.reload();
     for (const tab of [page, withoutScript]) {
       assert.equal(await tab.title(), "DOWN: db · lab");
-      assert.match(await tab.textContent(".verdict"), /^db is down for \d+ s.*c is lost.*/s);
+      assert.match(await tab.textContent(".verdict"), /^db is down for \d+ s.*c is unreachable.*/s);
       await shows(tab, ".verdict > .remedy", "palisade confirm c");
       assert.match(await tab.textContent(".phases"), /^Detected after .*Has quorum 2 of 3.*Power off c.*Start db.*c rejoins/);
       assert.match(await tab.textContent(card("c")), /db.*may still be running/);
@@ -159,9 +159,9 @@ const acts = {
     await shows(page, "li", "This answer will be rejected");
     await enter(page, "#reason");
     await shows(page, "[role=status]", "rejected");
-    await shows(page, "p", "the plan does not wait at question 1.1.0");
+    await shows(page, "p", "the plan is not waiting at question 1.1.0");
     const order = `-H 'Content-Type: application/json' -d '{"order": "plan-next", "about": "drop", "reason": "yes"}'`;
-    assert.match(shell(`curl -sk -H "Authorization: Bearer $(cat /srv/anna)" ${order} ${address}v1/orders`), /would skip a step that has failed/);
+    assert.match(shell(`curl -sk -H "Authorization: Bearer $(cat /srv/anna)" ${order} ${address}v1/orders`), /would skip a failed step/);
     assert.ok(!fs.existsSync("/srv/dropped"));
     await page.goto(`${address}plans/drop`);
     await enter(page, "a:text('Skip the step')");
@@ -193,7 +193,7 @@ const acts = {
     await enter(page, "#at", "2024-01-01 14:00+01");
     await confirm("with the data of 2024-01-01 12:00:00 UTC");
     await shows(page, ".steps .now", "the data that you expect");
-    await shows(page, ".steps", /anna .* has chosen the data of 2024-01-01 12:00:00 UTC/);
+    await shows(page, ".steps", /anna .* chose the data of 2024-01-01 12:00:00 UTC/);
     assert.equal(read("/srv/db/from"), "monday");
     const order = (body) => api("anna", "orders", { about: "restore-db", reason: "test", ...body });
     assert.equal(api("anna", "plans/restore-db").last_run.restores, "2024-01-01T12:00:00Z");
@@ -201,7 +201,7 @@ const acts = {
     assert.match(order({ order: "plan-run", at: "yes" }).detail, /not a valid time/);
     assert.equal(order({ order: "plan-run" }).state, "accepted");
     await page.locator("a:text('Choose the time')").waitFor();
-    assert.match(order({ order: "plan-next" }).detail, /names no time/);
+    assert.match(order({ order: "plan-next" }).detail, /does not specify a time/);
     await enter(page, "a:text('Choose the time')");
     await shows(page, "h1", "To which time");
     assert.equal(order({ order: "plan-stop" }).state, "accepted");
@@ -253,7 +253,7 @@ const acts = {
   async "approves-after-a-restart"() {
     const bert = await loggedIn("a-bert", {}, read("/srv/a-address"));
     await enter(bert, "section:has(h2:text('Pending actions')) a");
-    await shows(bert, "main", /new switch.*Protection you lose.*lost hosts are not fenced/s);
+    await shows(bert, "main", /new switch.*Protection you lose.*unreachable hosts are not fenced/s);
     await inspect(bert);
     // As if bert had read other consequences.
     await bert.evaluate(() => {

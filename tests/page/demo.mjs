@@ -16,11 +16,11 @@ async function isServedBy(host) {
 // Its picture and its example are of one failover. The hosts show the load of this machine, so it has to be idle.
 async function renewReadme() {
   const [readme, path] = ["README.md", "agent/manual/pictures/failover.png"].map((name) => new URL(`../../${name}`, import.meta.url).pathname);
-  const why = (await type("palisade why a | head -n 1")).replace(/(.{1,130})( |$)/g, "$1\n");
+  const why = `${(await type("palisade why a | sed '/^$/q'")).trimEnd()}\n`;
   await shows(page, "table", /(fails over to a.*){2}/);
   await page.locator("#hosts", { hasText: /(CPU[1-5]?\d %.*){3}/ }).waitFor({ timeout: LIMIT_MS });
   await page.screenshot({ path, clip: { x: 0, y: 0, width: 1280, height: 808 } });
-  fs.writeFileSync(readme, fs.readFileSync(readme, "utf8").replace(/^a was fenced at [^`]*/m, why));
+  fs.writeFileSync(readme, fs.readFileSync(readme, "utf8").replace(/^a was fenced[^`]*/m, why));
 }
 
 const welcome = await output();

@@ -26,7 +26,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// The command shows each move, and asks once. It stops at a workload that does not answer after its move.
 #[derive(Debug, Args)]
-#[command(after_help = examples!("failback --dry-run", "workload home web"))]
+#[command(after_help = examples!("failback --dry-run", "failback web"))]
 pub(crate) struct Options {
     /// The workload's name in the configuration. By default, all workloads.
     workload: Option<String>,

@@ -23,7 +23,7 @@ use crate::orders::{self, WorkloadOrderOptions};
 /// The workloads of a failed host fail over automatically once it is fenced. If they do not, run `palisade status` to see why.
 #[derive(Debug, Args)]
 #[command(visible_alias = "switchover")]
-#[command(after_help = examples!("failover web", "workload move web --to b --reason 'new disk'"))]
+#[command(after_help = examples!("workload move web", "workload move web --to b --reason 'new disk'"))]
 pub(crate) struct Options {
     #[command(flatten)]
     on: WorkloadOrderOptions,

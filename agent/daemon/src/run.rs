@@ -263,6 +263,7 @@ fn start_and_run(config_path: &Path, watchdog_fd: Option<OwnedFd>) -> Result<Exi
             incident_timing: IncidentTimingTracker::default(),
             latched_alarms: LatchedAlarms::open(),
             last_healthy_at: BTreeMap::new(),
+            startup_check_failures: BTreeMap::new(),
             killed_at: BTreeMap::new(),
             missing_privilege_alarms,
             not_installed_alarms: Vec::new(),
@@ -361,6 +362,8 @@ struct Agent {
     /// When each failed workload was last healthy, until that time has been added to the failure's journal
     /// record.
     last_healthy_at: BTreeMap<WorkloadId, Time>,
+    /// The latest failed health check of each workload that has not passed one since it started.
+    startup_check_failures: BTreeMap<WorkloadId, String>,
     /// When each workload last had to be killed because it did not stop.
     killed_at: BTreeMap<WorkloadId, Time>,
     /// An alarm message for each privilege that this process lacks.

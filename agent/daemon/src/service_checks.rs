@@ -141,6 +141,11 @@ impl ServiceChecks {
             .map_or_else(|| Some(SharedHealth::now()), |running| running.checks.last_healthy_at())
     }
 
+    /// Returns the latest failure of a check that the workload has not passed since it started.
+    pub(crate) fn startup_failure(&self, id: WorkloadId) -> Option<&str> {
+        self.running.get(&id)?.checks.startup_failure()
+    }
+
     /// Processes a result. Returns the overall health of the workload if that has changed.
     pub(crate) fn handle_result(&mut self, check_result: &ServiceCheckResult) -> Option<ServiceHealth> {
         let running = self

@@ -29,7 +29,7 @@ STEP = re.compile(
 ONLY_READS = re.compile(r"curl |palisade (status|why|\w+ list)")
 # A standby that is still being built raises no alarm at first.
 # The test does not wait for the ten minutes after a fence, in which only the fence budget is spent.
-IS_WELL = 'palisade status >/run/status && ! grep -E "^(ALARM|DOWN|PLANNED)" /run/status | grep -v "the fence budget is spent"'
+IS_WELL = 'palisade status >/run/status && ! grep -E "^(ALARM|DOWN|PLANNED)" /run/status | grep -v "automatic fencing is paused for another"'
 IS_WELL += ' && ! palisade replica list | grep ^shop | grep -vE " (primary|standby) +yes "'
 # What differs between two runs. Plain numbers, such as counts and addresses, must be equal.
 VARYING = [

@@ -29,8 +29,7 @@ const BOOT_MESSAGE: &str =
     "Three hosts (a, b, c) boot. Each is a set of namespaces on this machine, with an emulated BMC.
 They share its kernel, so they raise no alarm about its clock, its load or its out-of-memory killer.";
 
-/// Runs the demonstration. With `records`, prints the full output of `palisade why` instead of its first
-/// line.
+/// Runs the demonstration. With `records`, also prints every audit record of the failover.
 ///
 /// # Errors
 /// Something did not happen as it should.
@@ -69,14 +68,16 @@ pub fn run(records: bool) -> Result<()> {
     check::check_invariants(&lab)?;
     println!("{VICTIM} is powered on again, and rejoins the cluster. {WORKLOAD} stays on {}.", response.host);
     show_status(&lab)?;
-    show_command(&lab, &["why", VICTIM], if records { usize::MAX } else { 1 })?;
+    show_command(&lab, if records { &["why", VICTIM, "--all"] } else { &["why", VICTIM] })?;
 
     println!("\nWhat to do next:");
     println!(
         "    sh tests/demo.sh --stay                   break a cluster yourself, and watch it in the web UI"
     );
     if !records {
-        println!("    sh tests/demo.sh --records                the same, with each step of the failover");
+        println!(
+            "    sh tests/demo.sh --records                the same, with every audit record of the failover"
+        );
     }
     println!("    agent/manual/guide/03-first-cluster.md    set up a cluster on your own hosts");
     println!("    sh tests/all.sh                           run the tests");
@@ -112,7 +113,7 @@ fn show_status(lab: &Lab) -> Result<()> {
     lab.wait_until(READY_TIMEOUT, "the status", |lab| {
         if Instant::now() > deadline { Ok(()) } else { check_healthy(lab) }
     })?;
-    show_command(lab, &["status"], usize::MAX)
+    show_command(lab, &["status"])
 }
 
 /// Checks both `status --check` and the health of each host, because a host's health can lag behind the
@@ -127,12 +128,10 @@ fn check_healthy(lab: &Lab) -> Result<()> {
     if verdict.exit_code == Some(0) { Ok(()) } else { Err(LabError::new(verdict.text)) }
 }
 
-/// Prints a command as an operator types it, and the first lines of its output.
-fn show_command(lab: &Lab, arguments: &[&str], lines: usize) -> Result<()> {
+/// Prints a command as an operator types it, and its output.
+fn show_command(lab: &Lab, arguments: &[&str]) -> Result<()> {
     println!("\nroot@{OBSERVER}:~# palisade {}", arguments.join(" "));
-    print_indented(
-        &lab.run_cli(OBSERVER, arguments)?.text.lines().take(lines).collect::<Vec<_>>().join("\n"),
-    );
+    print_indented(lab.run_cli(OBSERVER, arguments)?.text.trim_end());
     Ok(())
 }
 

@@ -134,7 +134,7 @@ fn play(lab: &Lab, number: usize, random: &mut Random) -> Result<String> {
         }
     }
     let (verdict, abort_reason) = (string_at(&drill, "verdict"), string_at(&drill, "aborted"));
-    let reports_interruption = ["was interrupted", "which led the drill, was lost"]
+    let reports_interruption = ["was interrupted", "which was leading the drill, left the cluster"]
         .iter()
         .any(|phrase| abort_reason.contains(phrase));
     if verdict != "passed" && !reports_interruption {

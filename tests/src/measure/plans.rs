@@ -78,7 +78,7 @@ fn play(lab: &Lab, number: u64, step: usize) -> Result<String> {
 
     let mut plan = await_note(lab, "e", PLAN_NOTE, |plan| string_at(plan, "state/is") != "running")?;
     let result = string_at(&plan, &format!("steps/{}/result", step - 1));
-    if STEPS_WITHOUT_DONE.contains(&step) && result.contains("may or may not be done") {
+    if STEPS_WITHOUT_DONE.contains(&step) && result.contains("may or may not have completed") {
         lab.run_shell("e", "palisade plan answer ten skip")?;
         plan = await_note(lab, "e", PLAN_NOTE, |plan| string_at(plan, "state/is") != "running")?;
     }

@@ -36,9 +36,9 @@ fn backup_runs_only_on_the_host_of_its_workload() {
     // runs it.
     host.wait_for_backup("hosts", |row| row["succeeded_ms"].is_u64());
     host.set_workload_host("b");
-    host.wait_for_backup("shop", |row| row["not_here"] == "workload db runs on host b");
+    host.wait_for_backup("shop", |row| row["not_here"] == "workload db is running on host b");
     let output = host.palisade_fails("backup run shop --routine");
-    assert!(output.contains("workload db runs on host b"), "{output}");
+    assert!(output.contains("workload db is running on host b"), "{output}");
     jobs.kill().unwrap();
     jobs.wait().unwrap();
 }
@@ -123,7 +123,7 @@ fn custom_programs_support_backups_and_sandboxed_restore_tests() {
     write("/run/tar", "exit 0");
     assert!(
         host.palisade_fails("backup run shop --routine")
-            .contains("has ended without an error, but `/bin/sh /run/tar list` shows no new backup")
+            .contains("exited without an error, but `/bin/sh /run/tar list` shows no new backup")
     );
     write("/run/tar", &example.replace("srv/shop", "run/shop"));
     host.palisade("backup run shop --routine");
@@ -195,7 +195,7 @@ fn custom_programs_support_backups_and_sandboxed_restore_tests() {
     assert_eq!(host.palisade("backup list shop --json").matches("\"id\"").count(), 3);
     let output = host.palisade_fails("backup prove shop");
     assert!(
-        output.contains("no room: the restored copy needs at least 2.0 MiB, and may take 1.0 MiB"),
+        output.contains("no room: the restored copy needs at least 2.0 MiB, but the limit is 1.0 MiB"),
         "{output}"
     );
     assert!(!host.path("/run/scratch/.palisade-prove-shop").exists());
@@ -216,7 +216,7 @@ fn hooks_run_and_only_an_unreadable_file_makes_a_backup_incomplete() {
     host.shell("echo 'echo no room >&2; exit 1' >/run/before; touch /run/shop/cache.tmp; cd /run/shop/empty; seq -f %g.a 2000 | xargs touch");
     assert!(
         host.palisade_fails("backup run shop --routine")
-            .contains("nothing was saved, because `before` has failed: /bin/sh: no room")
+            .contains("nothing was saved, because the `before` hook failed: /bin/sh: no room")
     );
     host.shell("echo 'kill -KILL $PPID' >/run/before");
     assert!(host.palisade_fails("backup run shop --routine").contains("the last run was interrupted"));
@@ -253,7 +253,7 @@ fn hooks_run_and_only_an_unreadable_file_makes_a_backup_incomplete() {
     assert!(output.contains("the backup is incomplete: ") && output.contains("/run/shop/broken"), "{output}");
     let output = host.palisade("restore shop --as /run/copy --yes");
     assert!(
-        output.contains("is passed over, because it is incomplete")
+        output.contains("was skipped, because it is incomplete")
             && output.contains("/run/shop was restored to /run/copy/run/shop"),
         "{output}"
     );

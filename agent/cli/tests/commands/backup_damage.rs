@@ -240,7 +240,7 @@ fn partial_backup_is_incomplete_even_if_the_repository_vanishes() {
     assert!(host.palisade_fails("backup run shop").contains("the backup is incomplete"));
     host.shell("mv DIR/away DIR/first; umount /run/shop/broken");
     let output = host.palisade("restore shop --as /run/copy --yes");
-    assert!(output.contains("is passed over, because it is incomplete"), "{output}");
+    assert!(output.contains("was skipped, because it is incomplete"), "{output}");
     host.palisade("backup run shop");
     assert_eq!(host.shell("restic -r DIR/first snapshots | grep -c incomplete"), "1\n");
 }
@@ -261,7 +261,7 @@ fn partial_backup_is_incomplete_even_if_the_job_is_killed() {
     let count_incomplete_tags = || host.shell("restic -r DIR/first snapshots | grep -c incomplete || true");
     assert_eq!(count_incomplete_tags(), "0\n");
     let output = host.palisade("restore shop --as /run/copy --yes");
-    assert!(output.contains("is passed over, because it is incomplete"), "{output}");
+    assert!(output.contains("was skipped, because it is incomplete"), "{output}");
     host.palisade("backup run shop");
     assert_eq!(count_incomplete_tags(), "1\n");
 }

@@ -60,7 +60,7 @@ fn vanished_backups_are_reported_until_restored_or_accepted() {
     for _ in 0..2 {
         let output = combined_output(&host, "backup run shop --routine");
         assert!(
-            output.contains("2 backups that were to be kept are gone") && output.contains(pinned),
+            output.contains("2 backups that should have been kept are gone") && output.contains(pinned),
             "{output}"
         );
     }

@@ -100,7 +100,7 @@ fn backups_of_other_clusters_are_ignored_by_default() {
     );
     assert_contains(
         &host.palisade("backup run shop --routine"),
-        "until `palisade backup adopt shop` has run: 1",
+        "until you run `palisade backup adopt shop`: 1",
     );
     assert_eq!(
         [backup_labels(&host, "first", ""), backup_labels(&host, "first", "--cluster paris")],
@@ -124,7 +124,7 @@ fn backups_of_other_clusters_are_ignored_by_default() {
     assert_contains(&host.palisade("backup run shop --routine"), "is dated 2043-02-0");
     assert_contains(
         &host.palisade("restore shop --as /run/now --yes"),
-        "is passed over, because it is dated in the future",
+        "was skipped, because it is dated in the future",
     );
 }
 
@@ -141,7 +141,7 @@ fn shrunk_backup_suspends_retention_until_accepted() {
     for _ in 0..2 {
         assert_contains(
             &host.palisade("backup run shop --routine"),
-            "less than half as large as the one before (1.0 MiB), so no old backups are deleted",
+            "less than half the size of the previous one (1.0 MiB), so no old backups are deleted",
         );
     }
     host.wait_for_backup("shop", |row| row["cause"] == "shrank");
@@ -151,7 +151,7 @@ fn shrunk_backup_suspends_retention_until_accepted() {
     );
     assert_contains(
         &host.palisade_fails("backup prove shop"),
-        "the backup has not passed its restore test: the backup of 20",
+        "the backup failed its restore test: the backup of 20",
     );
     let output = host.palisade("restore shop --as /run/good --yes");
     assert_contains(&output, "This backup has not passed a restore test");
@@ -183,7 +183,7 @@ fn repository_is_identified_by_its_id() {
     assert_contains(&host.shell(&readiness_check), "this host could make and restore its backups");
     host.shell("mv DIR/first DIR/away; echo second >/run/shop/orders; sed 's/^nobody:x:/&1/' /etc/passwd >/run/passwd; mount --bind /run/passwd /etc/passwd");
     let output = host.shell(&readiness_check);
-    assert_contains(&output, "/first, which has the earlier backups, is not there on this host");
+    assert_contains(&output, "/first, which has the earlier backups, is missing on this host");
     assert_contains(&output, "belong to nobody with uid 65534, but nobody has uid 165534 here");
     // Restore `/etc/passwd` first: each backup records the names of the file owners again, and the old uid
     // may have no other name on this machine.
@@ -223,7 +223,7 @@ fn repository_is_identified_by_its_id() {
     host.shell("umount DIR/second; rm -r DIR/second; restic -r DIR/second init");
     assert_contains(
         &host.palisade_fails("backup run shop --routine"),
-        "/second, which has the earlier backups, is not there on this host",
+        "/second, which has the earlier backups, is missing on this host",
     );
     assert_eq!(backup_labels(&host, "second", ""), "");
 }
@@ -235,7 +235,7 @@ fn manual_and_pinned_backups_are_kept_by_a_rebuilt_cluster() {
         .replace("last = 2", "daily = 1");
     let first = Host::start(&table);
     first.create_repository("shop");
-    assert_contains(&first.palisade("backup run shop"), "It stays for at least 7 days");
+    assert_contains(&first.palisade("backup run shop"), "It is kept for at least 7 days");
     first.palisade("backup run shop --routine");
     assert_contains(&first.palisade("backup pin shop --note upgrade"), "is pinned");
     assert_contains(&first.palisade("backup list shop"), "pinned: upgrade");

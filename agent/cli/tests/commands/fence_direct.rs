@@ -131,7 +131,7 @@ fn fence_is_verified_and_recorded() {
     assert!(!printed.contains(PASSWORD), "SAFE-6");
     let journal = journal_dir.display().to_string();
     let (_, explanation) = palisade(&["why", "h1", "--journal", &journal], &config);
-    assert!(explanation.starts_with("operator root had h1 fenced at "), "{explanation}");
+    assert!(explanation.starts_with("operator root had h1 fenced\n"), "{explanation}");
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn quorum_is_checked_again_after_the_prompt() {
     run_until_prompt("second");
     terminal.type_line("h0");
     let screen = terminal.wait_for_text("ended second with 1");
-    assert!(screen.contains("nothing was done, because you typed another name"), "{screen}");
+    assert!(screen.contains("nothing was done, because the name did not match"), "{screen}");
     assert!(bmc.power_is_on() && bmc.calls("set power 0") == 0);
     run_until_prompt("third");
     terminal.type_line("h1");

@@ -75,14 +75,14 @@ fn restore_never_destroys_existing_files() {
     let output = host.palisade_fails("restore shop --yes --replace --at 2020-01-01T00:00Z");
     assert!(output.contains("the oldest backup is from 20"), "{output}");
     let output = host.palisade_fails("restore shop --yes --replace --only /run/else");
-    assert!(output.contains("/run/else is not a part of the backup, which has /run/shop"), "{output}");
+    assert!(output.contains("/run/else is not part of the backup, which contains /run/shop"), "{output}");
     for arguments in ["--only /run/shop/orders", ""] {
         std::fs::write(host.path("/run/shop/orders"), "second").unwrap();
         let output = host.palisade(&format!("restore shop --replace --yes {arguments}"));
         assert_eq!(read("/run/shop/orders"), "first\n");
         let kept = output
             .lines()
-            .find_map(|line| line.trim().strip_prefix("The present files are kept as "))
+            .find_map(|line| line.trim().strip_prefix("The current files will be kept as "))
             .unwrap();
         assert!(read(kept) == "second" || read(&format!("{kept}/orders")) == "second", "{output}");
         assert!(host.path("/run/shop/empty").is_dir());
@@ -91,8 +91,10 @@ fn restore_never_destroys_existing_files() {
     assert!(host.command("mount", "-t tmpfs tmpfs /run/shop").status().unwrap().success());
     std::fs::write(host.path("/run/shop/orders"), "third").unwrap();
     let output = host.palisade("restore shop --replace --yes");
-    let kept =
-        output.lines().find_map(|line| line.trim().strip_prefix("The present files are kept as ")).unwrap();
+    let kept = output
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("The current files will be kept as "))
+        .unwrap();
     assert_eq!([read("/run/shop/orders"), read(&format!("{kept}/orders"))], ["first\n", "third"]);
     let left = palisade_testing::read_dir(host.path("/run/shop")).unwrap().count();
     assert_eq!(left, 3, "orders, empty, and what was there before");
@@ -113,7 +115,7 @@ fn assert_restore_keeps_mounts(host: &Host) {
         "echo spoiled | tee share/photo share/new shop/web/index ftp/offer && chown 0:0 share && chmod 777 shop/web
         mount -t tmpfs tmpfs shop/later && echo later >shop/later/file
         palisade restore shop --replace --yes 2>said
-        grep 'no files of the file system /run/shop/later' said
+        grep 'no files from the file system /run/shop/later' said
         test $(cat share/photo shop/web/uploads/photo shop/web/index ftp/offer | grep -c saved) = 4
         test $(stat -c %u:%g share),$(stat -c %a shop/web) = 12:34,750
         grep spoiled share/before-restore-of-*/new
@@ -157,7 +159,7 @@ fn custom_programs_keep_mounts_and_unsafe_targets_are_rejected() {
     );
     assert_restore_refused(&host, "--replace", "/run/shop/web is in /etc/fstab, but is not mounted");
     shell(&host, "umount /etc/fstab && ln -s shop/empty link && ln -s /run/etc shop/out");
-    assert_restore_refused(&host, "--replace --only /run/shop/out/b.pass", "outside of /run/shop");
+    assert_restore_refused(&host, "--replace --only /run/shop/out/b.pass", "outside /run/shop");
     for folder in ["/run/shop/copy", "/run/link", "/run/new/../shop/copy", "/run/ftp", "/run/share/copy"] {
         assert_restore_refused(&host, &format!("--as {folder}"), "belongs to the live data /run/shop");
     }
@@ -238,14 +240,14 @@ fn backup_from_version_0_3_restores_only_configured_paths() {
         "mkdir shop/uploads settings && echo saved | tee shop/uploads/photo settings/file
         by_hand init && by_hand backup --host shop /run/shop /run/shop/uploads /run/settings
         echo live | tee shop/uploads/photo settings/file
-        palisade restore shop --replace --yes | grep 'does not name /run/settings'
+        palisade restore shop --replace --yes | grep 'does not list /run/settings'
         grep saved shop/uploads/photo
         grep live settings/file",
     );
     assert_restore_refused(
         &host,
         "--replace --only /run/settings",
-        "does not name /run/settings for backup shop",
+        "does not list /run/settings for backup shop",
     );
 }
 
@@ -317,7 +319,7 @@ fn restored_files_are_verified_even_if_restic_succeeds() {
         $(command -v restic) \"\$@\" || exit
         [ \$1\$2 != restore--no-lock ] || \$AFTERWARDS /run/.palisade-restore-*/run/shop/queue" >bin/restic
         chmod +x bin/restic && PATH=/run/bin:$PATH
-        AFTERWARDS=rm palisade restore shop --as /run/copy --yes 2>&1 | grep 'has not restored /run/shop/queue completely'
+        AFTERWARDS=rm palisade restore shop --as /run/copy --yes 2>&1 | grep 'did not restore /run/shop/queue completely'
         test ! -e copy
         AFTERWARDS='chmod 777' palisade restore shop --as /run/copy --yes 2>&1 | grep 'queue has the mode 0777 instead of'"##,
     );

@@ -33,6 +33,9 @@ impl Agent {
             LoopInput::LastHealthyAt(id, time) => {
                 self.last_healthy_at.insert(id, time);
             }
+            LoopInput::StartupCheckFailed(id, failure) => {
+                self.startup_check_failures.insert(id, failure);
+            }
             LoopInput::NotInstalledAlarms(alarms) => {
                 for alarm in &alarms {
                     tracing::warn!("{alarm}");

@@ -36,6 +36,8 @@ pub(super) enum LoopInput {
     /// The time at which a workload was last healthy. This input arrives just before the report that the
     /// workload has failed.
     LastHealthyAt(WorkloadId, Time),
+    /// Why a workload that is still starting up has failed its latest health check.
+    StartupCheckFailed(WorkloadId, String),
     /// Details about the local replica of a workload's data, mainly for the status.
     ReplicaDetails(WorkloadId, Box<ReplicaDetails>),
     /// The result of reading the configuration again.
@@ -74,6 +76,7 @@ impl From<ExecutorReport> for LoopInput {
             ExecutorReport::Replica(id, report) => EngineInput::ReplicaReport(id, report).into(),
             ExecutorReport::GuestMemoryLimit(bytes) => EngineInput::GuestMemory(bytes).into(),
             ExecutorReport::LastHealthyAt(id, time) => Self::LastHealthyAt(id, time),
+            ExecutorReport::StartupCheckFailed(id, failure) => Self::StartupCheckFailed(id, failure),
             ExecutorReport::StartDoubts(id, warnings) => Self::StartWarnings(id, warnings),
             ExecutorReport::NotInstalledAlarms(alarms) => Self::NotInstalledAlarms(alarms),
             ExecutorReport::ReplicaDetails(id, details) => Self::ReplicaDetails(id, details),

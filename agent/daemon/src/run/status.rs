@@ -27,6 +27,14 @@ impl Agent {
         for workload in &mut status.workloads {
             let killed_at = self.killed_at.get(&WorkloadId(workload.id));
             workload.killed_ago_ms = killed_at.map(|killed_at| now.since(*killed_at).0);
+            let id = WorkloadId(workload.id);
+            if let Some(check) = &mut workload.check
+                && check.state == palisade_core::status::CheckState::Waiting
+            {
+                check.last_failure = self.startup_check_failures.get(&id).cloned();
+            } else {
+                self.startup_check_failures.remove(&id);
+            }
         }
         self.add_replica_details(&mut status, now);
         status.jobs = self.io_receivers.job_statuses.borrow().values().cloned().collect();

@@ -13,6 +13,8 @@ pub(crate) enum ExecutorReport {
     /// The last time at which a workload was known to be healthy. It is sent just before the report of a
     /// failure.
     LastHealthyAt(WorkloadId, palisade_proto::Time),
+    /// Why a workload that is still starting up has failed its latest health check. This is only for the status.
+    StartupCheckFailed(WorkloadId, String),
     /// A report for the engine about one workload.
     Workload(WorkloadId, WorkloadReport),
     /// A report for the engine about the replicas of a workload's data.

@@ -492,7 +492,7 @@ mod tests {
                 Some("would lose quorum if another host failed during the drill"),
             ),
             (allow_no_margin, no_margin, DrillKind::Host, "b", None),
-            (allow_no_margin, too_few_votes, DrillKind::Host, "b", Some("would lose its quorum")),
+            (allow_no_margin, too_few_votes, DrillKind::Host, "b", Some("would lose quorum")),
             ("", |status, _| status.view.truncate(3), DrillKind::Host, "d", Some("d is not a member")),
             ("[fencing]\nafter_off = \"off\"", healthy, DrillKind::Host, "b", Some("b would stay off")),
             ("", fence_alarm, DrillKind::Host, "c", Some("a reports a problem: no answer")),

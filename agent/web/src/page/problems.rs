@@ -26,7 +26,7 @@ pub(super) fn remedy(problem: &Problem) -> Html {
 /// Renders a collapsed block with `texts`, and with the other problems that this one causes. Those end
 /// together with their cause, and need no remedy of their own.
 pub(super) fn details(problem: &Problem, texts: &[&Option<String>]) -> Html {
-    let consequences = problem.consequences.iter().map(|consequence| &consequence.description);
+    let consequences = problem.shown_consequences().map(|consequence| &consequence.description);
     let texts: Vec<&String> = texts.iter().copied().flatten().chain(consequences).collect();
     html! {
         @if !texts.is_empty() { details { summary { "Details" } @for text in texts { (paragraph(text)) } } }

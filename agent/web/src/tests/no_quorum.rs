@@ -18,7 +18,7 @@ fn a_workload_on_a_silent_host_is_shown_as_possibly_running() {
         let server = TestServer::with_status(status).await;
         let cookie = server.log_in("viewer").await;
         let page = server.request("GET /", &[&cookie], "").await.text;
-        for expected in ["a does not reach b.", "2 of 3 online", "may still be running on b"] {
+        for expected in ["a cannot reach b.", "2 of 3 online", "may still be running on b"] {
             assert!(page.contains(expected), "{expected}: {page}");
         }
         assert!(!page.contains("b and c"), "{page}");

@@ -48,9 +48,11 @@ fn a_lost_site_is_reported_once_instead_of_for_each_host() {
                 between(&page, "Site south", "</p>").contains("unreachable") && page.contains(expected),
                 "{page}"
             );
-            assert_eq!(page.matches(SITE_LOST_ALARM).count(), 1, "{page}");
+            for cause_or_remedy in SITE_LOST_ALARM.split(". ") {
+                assert_eq!(page.matches(cause_or_remedy).count(), 1, "{page}");
+            }
             let page = page.replace(between(&page, "id=\"watchdog\"", "</p>"), "");
-            assert!(!page.contains("is not connected") && !page.contains("palisade confirm"), "{page}");
+            assert!(!page.contains("and its state is") && !page.contains("palisade confirm"), "{page}");
         });
     }
 }

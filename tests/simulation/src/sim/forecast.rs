@@ -310,7 +310,7 @@ impl SimWorld {
 
     /// Whether a lost host became a voter after it was lost. This can happen until the other hosts notice
     /// that its heartbeats have stopped. Such a host has no watchdog yet, so only its BMC could prove that it
-    /// is off. The manual lists this limitation in `limits.md`.
+    /// is off. `PROTOCOL.md` lists this under "Known races".
     fn has_joined_after_its_loss(&self, promise: &Promise) -> bool {
         let engines = self.machines.iter().filter_map(|machine| Some(&machine.process.as_ref()?.engine));
         let mut voters = engines

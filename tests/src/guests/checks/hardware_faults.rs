@@ -93,10 +93,10 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
     })?;
     let status = guest.try_run("palisade status")?.text;
     for expected_text in [
-        "supply 2 (PS2) has failed. The host has no spare",
-        "RAID md0 lacks 1",
+        "supply 2 (PS2) has failed. The host has no redundant",
+        "RAID md0 is missing 1",
         "no link on leg1",
-        "inodes of /var",
+        "inode table of /var",
         "(97.5 °C)",
         "worn out",
     ] {

@@ -261,7 +261,7 @@ unit = "log.service"
             "2      storage images  san-b   if the power devices fail  worked 12.0 s ago",
             "db     a                             death, storage_revoked",
             "log    no host (a is drained)  death",
-            "quorum  NO  1 of the 2 hosts that a quorum needs are connected",
+            "quorum  NO  only 1 of the 2 required hosts would be left",
             "Nothing was sent.",
         ] {
             let collapse_spaces = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");

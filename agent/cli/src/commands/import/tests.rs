@@ -96,7 +96,7 @@ fn crmsh_cluster_is_imported_as_far_as_possible() {
     let DeviceKind::FenceAgent(pdu) = &cluster.devices[2].kind else { panic!("{text}") };
     assert_eq!(pdu.options["plug"], "5");
     for expected in [
-        "constraint `l-ping` was left out, because its rule depends on the state of the cluster",
+        "constraint `l-ping` was left out, because its rule depends on the cluster state",
         "constraint `o-report` was left out, ",
         "promotable clone `ms-drbd` (drbd) was left out",
         "clone `cl-ping` (ping) was left out",
@@ -362,7 +362,7 @@ fn location_constraints_choose_the_hosts() {
     }
     assert_message_contains(
         &import(&two_node_cib(&systemd_resources(&["x"]), &location_by_rule("eq"))).1,
-        "constraint `cli-prefer-x` is from a manual move or ban",
+        "constraint `cli-prefer-x` comes from a manual move or ban",
     );
     let ban_all_hosts = location("a", "-INFINITY") + &location("b", "-INFINITY");
     let (text, messages) = import(&two_node_cib(&systemd_resources(&["x"]), &ban_all_hosts));
@@ -408,7 +408,7 @@ fn unsupported_resources_are_reported() {
         ),
         (
             dummy_with_option("lrm://", ""),
-            "workload `x` (x: state) is commented out, because options of its parts are secrets of Pacemaker",
+            "workload `x` (x: state) is commented out, because options of its parts are Pacemaker secrets",
         ),
         (
             dummy_with_option("mongodb://u:p@db/x", ""),
@@ -420,7 +420,7 @@ fn unsupported_resources_are_reported() {
         ),
         (
             "<primitive id=\"x\" template=\"gone\"/>".to_owned(),
-            "workload `x` (x: gone) is commented out, because the templates of resources are missing",
+            "workload `x` (x: gone) is commented out, because resource templates are missing",
         ),
         (
             "<primitive id=\"x\" class=\"nagios\" type=\"check_tcp\"/>".to_owned(),
@@ -472,7 +472,7 @@ fn invalid_input_is_rejected_with_a_hint() {
         (b"".as_slice(), "the input is not valid XML: "),
         (
             b"<crm_mon/>",
-            "the input is not a CIB of Pacemaker, because it begins with <crm_mon> instead of <cib>",
+            "the input is not a Pacemaker CIB, because it begins with <crm_mon> instead of <cib>",
         ),
         (b"<cib/>", "this CIB has no <configuration>"),
         (b"<cib><configuration/></cib>", "this CIB has no nodes"),

@@ -55,7 +55,8 @@ fn example_status() -> Status {
             fence_path("bmc-c", "c", Some(310_000), Some("no answer")),
         ],
         alarms: vec![
-            "fence device bmc-c does not work: no answer. For a hint, run `palisade check fences`".to_owned(),
+            "fence device bmc-c does not work: no answer. To diagnose it, run `palisade check fences`"
+                .to_owned(),
         ],
         alarm_codes: vec![AlarmStatus {
             code: AlarmCode::FencePathFailed,

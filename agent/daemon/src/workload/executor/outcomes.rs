@@ -337,7 +337,10 @@ impl WorkloadExecutor {
         if self.service_checks.is_running(result.workload) {
             self.update_last_healthy(result.workload);
         }
-        let health = health?;
+        let Some(health) = health else {
+            let failure = self.service_checks.startup_failure(result.workload)?;
+            return Some(ExecutorReport::StartupCheckFailed(result.workload, failure.to_owned()));
+        };
         if let Some(entry) = self.entries.get_mut(&result.workload) {
             entry.hung_part_index = if let ServiceHealth::Unresponsive { first_part_to_restart, .. } = health
             {

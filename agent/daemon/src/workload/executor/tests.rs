@@ -66,7 +66,7 @@ impl ExecutorHarness {
             match report {
                 ExecutorReport::Workload(id, report) => self.reports.push((id, report)),
                 ExecutorReport::NotInstalledAlarms(alarms) => assert_eq!(alarms, [""; 0]),
-                ExecutorReport::StartDoubts(..) => {}
+                ExecutorReport::StartDoubts(..) | ExecutorReport::StartupCheckFailed(..) => {}
                 ExecutorReport::LastHealthyAt(..) => {
                     panic!("only the executor's main loop sends this report")
                 }

@@ -193,7 +193,7 @@ fn remove_from_cluster(pair: &mut HostPair<'_>) -> Result<()> {
     let primary = configure_backup(pair)?;
     let remove = "palisade guest remove shop --to /var/lib/libvirt/images/back --yes";
     run(pair, primary, "mkdir -p /os/var/lib/libvirt/images/back")?;
-    run(pair, primary, &format!("{remove} 2>&1 | grep -q 'backup shop saves guest shop'"))?;
+    run(pair, primary, &format!("{remove} 2>&1 | grep -q 'backup shop covers VM shop'"))?;
     run(
         pair,
         primary,

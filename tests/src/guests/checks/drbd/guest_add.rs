@@ -49,7 +49,7 @@ fn check_refusals(pair: &mut HostPair<'_>) -> Result<()> {
     // A guest acknowledges its writes on the console. This first guest is deleted again, so disable its
     // console, or its writes would later be reported as lost.
     run(pair, 0, &format!("truncate -s 1M /os/srv/shared && CONSOLE=null define '{SHARED_DISK}'"))?;
-    expect_refusal(pair, "its disk vdb is shared with other guests")?;
+    expect_refusal(pair, "its disk vdb is shared with other VMs")?;
     run(pair, 0, "virsh -q 'destroy shop; undefine shop' && define")?;
     run(pair, 1, "in-debian lvcreate --quiet --extents 100%FREE --name filler data")?;
     expect_refusal(pair, "b needs 36.0 MiB in its volume group data, which has only")?;
@@ -79,7 +79,7 @@ fn boot_without_drbd_module(pair: &mut HostPair<'_>) -> Result<()> {
     pair.switch_off(1)?;
     pair.wait_for(0, "palisade why b | grep -q 'confirmed off'")?;
     pair.bring_online(1)?;
-    pair.wait_for(1, &status_contains_command("the kernel module of DRBD is not loaded"))?;
+    pair.wait_for(1, &status_contains_command("the DRBD kernel module is not loaded"))?;
     pair.await_new_writes()?;
     run(pair, 0, &format!("{GUEST_RUNS_COMMAND} && ! palisade status --before-reboot a"))?;
     run(pair, 0, "! palisade guest grow shop vda 16M --yes").map(drop)

@@ -85,7 +85,7 @@ fn back_up(rack: &Rack) -> Result<BackedUpGuest<'_>> {
 fn check_running_host_is_not_replaced(pair: &mut HostPair<'_>) -> Result<()> {
     run(pair, 0, "in-debian lvrename data shop-vda away")?;
     let answer = run(pair, 1, "! palisade host replace a --yes")?;
-    ensure(answer.contains("shop runs on this host"), || answer)?;
+    ensure(answer.contains("shop is running on this host"), || answer)?;
     run(pair, 0, "test -e /os/etc/drbd.d/shop.res")?;
     pair.await_new_writes()
 }

@@ -14,7 +14,7 @@ const HANGING_DRBDADM: &str = r#"#!/bin/sh\n[ $1 = primary ] && mkdir /tmp/hung 
 /// for 45 s.
 const SLOW_DRBDADM: &str =
     r#"#!/bin/sh\ncase $1 in new-resource | new-minor | attach) sleep 15; esac\nexec /sbin/real "$@"\n"#;
-const IS_REFUSED_COMMAND: &str = "palisade status | grep -q 'DRBD does not synchronise this disk'";
+const IS_REFUSED_COMMAND: &str = "palisade status | grep -q 'DRBD refuses to synchronise this disk'";
 
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     let mut pair = HostPair::start(rack, PairWorkload::RecordScript)?;
@@ -79,10 +79,10 @@ fn hang_before_takeover(pair: &mut HostPair<'_>) -> Result<()> {
     pair.guest(standby)?.run(&stop_and_move)?;
     pair.wait_for(
         standby,
-        &format!("{IS_PRIMARY_COMMAND} && grep -q 'keeper of the replica hangs' /tmp/agent.log"),
+        &format!("{IS_PRIMARY_COMMAND} && grep -q 'keeper process is hung' /tmp/agent.log"),
     )?;
     pair.repair()?;
-    pair.wait_for(standby, "! palisade status | grep -q 'keeper of the replica hangs'")?;
+    pair.wait_for(standby, "! palisade status | grep -q 'keeper process is hung'")?;
     pair.check_all_records().map(drop)
 }
 

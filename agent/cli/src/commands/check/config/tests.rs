@@ -104,7 +104,7 @@ fn each_unusable_secret_is_reported() {
         "the file has no certificate in PEM format",
         "device `wall-a`: identity ",
         "must be a private SSH key without a passphrase",
-        "known has no host key of 10.0.0.9. Run `ssh-keyscan -p 22 10.0.0.9 >>",
+        "known has no host key for 10.0.0.9. Run `ssh-keyscan -p 22 10.0.0.9 >>",
     ] {
         assert!(error.message.contains(expected), "{}", error.message);
     }
