@@ -41,7 +41,7 @@ list=$to/usr/share/$name/installed
 if [ -z "$to" ]; then
     [ "$(id -u)" = 0 ] || fail "run this script as root"
     [ -d /run/systemd/system ] ||
-        fail "this script needs systemd. Without systemd, copy $from/usr/bin/$name to /usr/bin, and start it by your own service manager"
+        fail "this script needs systemd. Without systemd, copy $from/usr/bin/$name to /usr/bin, and start it with your own service manager"
     for packages in "dpkg-query --search" "rpm --query --file"; do
         # shellcheck disable=SC2086 # a command and its option
         if $packages "/usr/bin/$name" >/dev/null 2>&1; then
@@ -71,7 +71,7 @@ if [ -n "$uninstall" ]; then
     echo "$installed" | remove
     [ -n "$to" ] || systemctl daemon-reload
     echo "$name was removed. To delete its configuration and keys too, delete $to/etc/$name"
-    [ "$name" != palisade ] || echo "The journal is in $to/var/lib/palisade"
+    [ "$name" != palisade ] || echo "The audit log is in $to/var/lib/palisade"
     exit
 fi
 

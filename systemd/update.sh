@@ -18,7 +18,7 @@ patiently() {
         sleep 10
     done
     echo "$said"
-    fail "$1 has failed: $(echo "$said" | grep -m 1 -E '^(E|dpkg):' || echo "$said" | tail -n 1)"
+    fail "$1 failed: $(echo "$said" | grep -m 1 -E '^(E|dpkg):' || echo "$said" | tail -n 1)"
 }
 
 with_apt() {
@@ -30,9 +30,9 @@ with_apt() {
     # A new kernel is a new package.
     upgrade='apt-get -q -y --with-new-pkgs -o DPkg::Lock::Timeout=600 -o Dpkg::Options::=--force-confdef -o Dpkg::Options::=--force-confold upgrade'
     before=$($upgrade --simulate | grep -c '^Inst ') || true
-    $upgrade || fail "apt-get upgrade has failed$(dpkg --audit | awk '/^ [a-z0-9]/ { printf "%s %s", n++ ? "," : " at", $1 }')"
+    $upgrade || fail "apt-get upgrade failed$(dpkg --audit | awk '/^ [a-z0-9]/ { printf "%s %s", n++ ? "," : " at", $1 }')"
     after=$($upgrade --simulate)
-    ! echo "$after" | grep -q '^Inst ' || fail "apt-get has not installed all updates"
+    ! echo "$after" | grep -q '^Inst ' || fail "apt-get did not install all updates"
     [ -z "$(dpkg --audit)" ] || fail "dpkg --audit reports packages that are not completely installed"
     echo "$before packages were installed, and $(echo "$after" | sed -n 's/.* and \([0-9]*\) not upgraded.*/\1/p') are held back"
 }
@@ -40,9 +40,9 @@ with_apt() {
 with_dnf() {
     upgrade='dnf --setopt=skip_if_unavailable=False --setopt=*.skip_if_unavailable=False upgrade'
     set -f
-    $upgrade --refresh --assumeyes || fail "dnf upgrade has failed"
+    $upgrade --refresh --assumeyes || fail "dnf upgrade failed"
     # It fails if it has anything to do.
-    $upgrade --assumeno >/dev/null || fail "dnf has not installed all updates"
+    $upgrade --assumeno >/dev/null || fail "dnf did not install all updates"
     echo "all updates are installed"
 }
 

@@ -100,11 +100,12 @@ fn try_move(
     target: &str,
 ) -> Result<Option<Duration>, JobError> {
     run.report_step(&format!("moving {workload} to {target}"));
-    let failing_part = status
-        .alarm(AlarmCode::HostFailing)
-        .and_then(|alarm| alarm.subject.host_part.clone())
-        .unwrap_or_default();
-    let reason = format!("{} is about to fail, because of {failing_part}", status.host);
+    let failing_part =
+        status.alarm(AlarmCode::HostFailing).and_then(|alarm| alarm.subject.host_part.as_ref());
+    let reason = match failing_part {
+        Some(part) => format!("{} is about to fail, because of {part}", status.host),
+        None => format!("{} is about to fail", status.host),
+    };
     let mut command = crate::palisade_command()?;
     command.args(["workload", "move", workload, "--to", target, "--reason", &reason]);
     let started_at = Instant::now();

@@ -38,7 +38,7 @@
   ansible.builtin.assert:
     quiet: true
     that: not palisade_bmc or palisade_bmc.kind | default('ipmi') != 'ipmi' or palisade_bmc.guid | default(palisade_facts.guid, true) is truthy
-    fail_msg: This host cannot ask its BMC. Run `modprobe -a ipmi_si ipmi_devintf`, or write the BMC's `guid` into palisade_bmc
+    fail_msg: This host cannot query its BMC. Run `modprobe -a ipmi_si ipmi_devintf`, or write the BMC's `guid` into palisade_bmc
 
 # YAML has made 42798 of 0123456, and true of yes, before the role sees them.
 - name: Check that each password is a text

@@ -23,7 +23,7 @@
           ansible.builtin.assert:
             quiet: true
             that: "'BEGIN PGP PUBLIC KEY BLOCK' in palisade_signer"
-            fail_msg: palisade_repository_key, or the file palisade.asc of the repository, is not a public key of OpenPGP
+            fail_msg: palisade_repository_key, or the file palisade.asc of the repository, is not an OpenPGP public key
 
         - name: Write the key
           ansible.builtin.template:

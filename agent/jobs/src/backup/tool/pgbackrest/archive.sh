@@ -9,7 +9,7 @@ if [ $# = 3 ]; then
     case $("$@" repo-get --raw "$owner_file") in
     *"$cluster"*"\"$machine\""*) exec "$@" archive-push "$PWD/$file" ;;
     esac
-    echo "palisade: a repository is away, or does not belong to this cluster. Run \`palisade backup list\`" >&2
+    echo "palisade: a repository is unreachable, or does not belong to this cluster. Run \`palisade backup list\`" >&2
     exit 1
 fi
 
@@ -24,7 +24,7 @@ is_behind() {
 # PostgreSQL removes a file only at its next checkpoint, and needs room until then. A few waiting files make no difference.
 is_full() { is_behind || { [ "$count" -gt 4 ] && [ $free -lt "$reserve_bytes" ]; }; }
 give_up() {
-    echo "palisade: $file is not archived, because the waiting log would fill the disk" >&2
+    echo "palisade: $file was not archived, because the pending WAL would fill the disk" >&2
     exit 0
 }
 # A repository that is only too slow fills the disk as well.
