@@ -199,6 +199,9 @@ pub(crate) fn for_workload(view: &ClusterView<'_>, workload: &WorkloadStatus) ->
     let is_running = workload.running_host().is_some();
     let mut offers = if is_running {
         move_orders(view, workload)
+    } else if workload.should_run() && !workload.awaits_fencing_of.is_empty() {
+        // The workload starts by itself once its old host is confirmed off, and no order can start it sooner.
+        Vec::new()
     } else {
         vec![OfferedOrder::new(OrderKind::Start, name, "Start")]
     };
