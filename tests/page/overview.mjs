@@ -17,7 +17,7 @@ export const overview = {
     const [utc, local] = await page.$eval(".top time", ({ dateTime, textContent }) => [dateTime, textContent]);
     assert.equal(local, `${new Date(Date.parse(utc) + 9 * 3600000).toISOString().slice(11, 19)} GMT+9`);
     await page.goto(`${address}workloads/db`);
-    await shows(page, "main", /This service.*fails over to a.*No backups are set up/s);
+    await shows(page, "main", /Configuration service.*fails over to a.*No backups are set up/s);
     await page.goto(`${address}orders/new?order=plan-run+power-down&at=`);
     await enter(page, "#at", "2024-01-02 9:00");
     await shows(page, "h1 time[datetime='2024-01-02T00:00:00Z']", "2024-01-02 09:00:00 GMT+9");

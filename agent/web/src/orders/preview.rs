@@ -261,7 +261,7 @@ impl OrderPreview {
             };
             self.add_consequence(format!("workload {}: {outlook}", workload.name));
         }
-        self.add_consequence(format!("Palisade will not power {name} back on"));
+        self.add_consequence(format!("Palisade will not power on host {name} again"));
 
         if view.cluster.inventory.confirm_needs_key {
             self.obstacle = Some(format!(

@@ -345,12 +345,11 @@ impl ClusterCards<'_> {
                 (path.device) " " (rating_label(rating))
             }
             @if devices.is_empty() {
-                "fence device "
-                @if may_have_device { (state_label(HealthState::Unknown, "unknown")) }
-                @else { (state_label(HealthState::Alarm, "none")) }
+                @if may_have_device { "fence device " (state_label(HealthState::Unknown, "unknown")) }
+                @else { (state_label(HealthState::Alarm, "no fence device")) }
             }
             @if !host.is_out_of_cluster() {
-                " · watchdog " @if has_watchdog { "active" } @else { span.warn { "none" } }
+                " · " @if has_watchdog { span { "watchdog active" } } @else { span.warn { "no watchdog" } }
                 @if let Some(link_count) = self.view.cluster.inventory.link_counts.get(&host.name) {
                     " · "
                     @if is_unreachable(host) {

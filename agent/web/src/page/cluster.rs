@@ -87,13 +87,7 @@ fn content(
             (notifications.render())
             (incident::section(request, view, ViewScope::All, MAX_OVERVIEW_INCIDENTS))
             @if let Some(status) = &status { (cluster_actions(request, status)) }
-            @if let Some(note) = status.as_ref().and_then(no_watchdog_note) {
-                p.quiet #watchdog { (prose_with_commands(&note)) }
-            }
-            @for note in status.iter().flat_map(|status| status.untested_notes()) {
-                p.quiet { (prose_with_commands(&note)) }
-            }
-            @for note in view.unchecked_parts_notes() { p.quiet { (prose_with_commands(&note)) } }
+            (notes(view, status.as_ref()))
         }
     }
 }
@@ -383,6 +377,16 @@ impl<'a> Notifications<'a> {
 fn cluster_actions(request: &PageRequest, status: &Status) -> Html {
     let buttons = request.order_button_row(&offered_orders::for_cluster(status));
     html! { @if !is_empty(&buttons) { section #cluster-actions { h2 { "Cluster actions" } (buttons) } } }
+}
+
+/// Renders remarks about weak spots that raise no alarm, such as a missing watchdog.
+fn notes(view: &ClusterView<'_>, status: Option<&Status>) -> Html {
+    let notes = html! {
+        @if let Some(note) = status.and_then(no_watchdog_note) { li #watchdog { (paragraph(&note)) } }
+        @for note in status.iter().flat_map(|status| status.untested_notes()) { li { (paragraph(&note)) } }
+        @for note in view.unchecked_parts_notes() { li { (paragraph(&note)) } }
+    };
+    html! { @if !is_empty(&notes) { section { h2 { "Notes" } ul.list.quiet { (notes) } } } }
 }
 
 /// Lists the drills (failure tests) and plans (runbooks) that are running or waiting for an operator.

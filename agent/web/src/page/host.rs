@@ -107,7 +107,7 @@ fn fence_device_table(view: &ClusterView<'_>, host: &HostStatus) -> Html {
             text_markup(format_ago(path.verified_ago_ms)),
         ]);
     }
-    titled_table("Fence devices", &["Device", "State", "Last successful test"], &rows)
+    titled_table("Fence devices", &["Device", "State", "Last worked"], &rows)
 }
 
 /// Renders one row for each group of hardware parts, such as drives or fans.

@@ -80,7 +80,7 @@ fn title(incident: &IncidentTimeline) -> String {
         IncidentCause::NoQuorum => "lost quorum",
         IncidentCause::AgentRestarted => "restarted its agent",
         IncidentCause::OrderGranted | IncidentCause::WorkloadOrder => "was changed by an operator",
-        IncidentCause::OrderRefused => "was left unchanged",
+        IncidentCause::OrderRefused => "was not changed, because the request was rejected",
         IncidentCause::Alarm => "had an alarm",
         IncidentCause::WorkloadFailed => "failed",
         IncidentCause::HostGaveUpWorkload => "was moved away",

@@ -62,9 +62,9 @@ fn order_list_items(request: &PageRequest, filter: impl Fn(&TrackedOrder) -> boo
                 a href=(request.link(&format!("/orders/{}", order.id))) {
                     (mark_up_timestamps(&capitalize(&order.describe())))
                 }
-                " "
+                ": "
                 @if order.stage == OrderStage::Accepted { (outcome_label(order.outcome)) } @else { (stage_label(order.stage)) }
-                " " (author_and_time(order))
+                span.quiet { " · " (author_and_time(order)) }
             }
         }
     }

@@ -250,7 +250,7 @@ async fn confirmation_page(
         let title = capitalize(&orders::describe_order(&order));
         let main = html! {
             section.verdict.alarm[preview.is_dangerous()] {
-                h1 { (mark_up_timestamps(&title)) " in " (view.name) "?" }
+                h1 { (mark_up_timestamps(&title)) " in cluster " (view.name) "?" }
                 @if let Some(error) = error { (rejection_notice(error)) }
                 (warnings(&preview))
                 @if !view.is_fresh() {

@@ -56,7 +56,7 @@ fn list_content(request: &PageRequest, view: &ClusterView<'_>) -> Html {
             }
         }
         @if !rows.is_empty() {
-            section.card { (table_with_buttons("Plans", &["Plan", "State", "Purpose", "Last run"], rows)) }
+            section.card #plans { (table_with_buttons("Plans", &["Plan", "State", "Purpose", "Last run"], rows)) }
         }
     }
 }

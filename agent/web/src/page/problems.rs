@@ -12,15 +12,22 @@ use crate::view::{ClusterFinding, ClusterView, HealthState};
 /// Renders what is wrong and why, what the cluster is doing about it, and the remedy. The problem's
 /// description is left out if the page's `headline` already contains it.
 pub(super) fn cause_and_remedy(problem: &Problem, headline: &str) -> Html {
+    let description = Some(&problem.description).filter(|description| !headline.contains(*description));
+    let sentences: Vec<&str> = [description, problem.reason.as_ref(), problem.cluster_response.as_ref()]
+        .into_iter()
+        .flatten()
+        .map(|sentence| sentence.trim_end_matches('.'))
+        .collect();
     html! {
-        @if !headline.contains(&problem.description) { (paragraph(&problem.description)) }
-        @for text in [&problem.reason, &problem.cluster_response].into_iter().flatten() { (paragraph(text)) }
+        @if !sentences.is_empty() { (paragraph(&sentences.join(". "))) }
         (remedy(problem))
     }
 }
 
 pub(super) fn remedy(problem: &Problem) -> Html {
-    html! { @if let Some(remedy) = &problem.remedy { p.remedy { (prose_with_commands(remedy)) } } }
+    html! {
+        @if let Some(remedy) = &problem.remedy { p.remedy { b { "What to do: " } (prose_with_commands(remedy)) } }
+    }
 }
 
 /// Renders a collapsed block with `texts`, and with the other problems that this one causes. Those end

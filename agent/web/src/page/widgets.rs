@@ -57,8 +57,9 @@ pub(super) fn prose_with_commands(text: &str) -> Html {
     }
 }
 
+/// Renders a message as a paragraph, and adds a full stop unless it ends with one or with a command.
 pub(super) fn paragraph(message: &str) -> Html {
-    html! { p { (prose_with_commands(message)) } }
+    html! { p { (prose_with_commands(message)) @if !message.ends_with(['.', '?', '`']) { "." } } }
 }
 
 /// Removes remarks such as `(process 209)` and `(os error 111)`, which are useful only when logged in to the

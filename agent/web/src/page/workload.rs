@@ -109,7 +109,7 @@ fn overview_section(request: &PageRequest, view: &ClusterView<'_>, workload: &Wo
     });
     html! {
         section.half {
-            h2 { "This " (view.workload_kind(workload)) }
+            h2 { "Configuration " small { (view.workload_kind(workload)) } }
             dl.facts {
                 @for (kind, name) in parts { dt { "Part" } dd { code { (kind) } " " (name) } }
                 @for address in &workload.addresses {
