@@ -264,7 +264,7 @@ fn put_in_place(
     print(&format!("restored the data of {data_time}\n"));
     if options.other.is_some() {
         for path in &restore.paths {
-            print(&format!("the copy of {} is {}\n", path.backup_path.display(), path.target.display()));
+            print(&format!("{} was restored to {}\n", path.backup_path.display(), path.target.display()));
         }
     }
     let side_restore_advice = restore

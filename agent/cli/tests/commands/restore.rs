@@ -65,13 +65,13 @@ fn restore_never_destroys_existing_files() {
     assert_eq!([read("/run/other/run/shop/orders"), read("/run/shop/orders")], ["first\n", "second"]);
     let output = host.palisade_fails("restore shop --as /run/other --yes");
     assert!(
-        output.contains("/run/other/run/shop exists, and was not changed. Choose an empty directory"),
+        output.contains("/run/other/run/shop already exists, and was not changed. Choose an empty directory"),
         "{output}"
     );
 
     host.agent.set_status_field("workloads", json!([]));
     let output = host.palisade_fails("restore shop --yes");
-    assert!(output.contains("/run/shop exists, and was not changed"), "{output}");
+    assert!(output.contains("/run/shop already exists, and was not changed"), "{output}");
     let output = host.palisade_fails("restore shop --yes --replace --at 2020-01-01T00:00Z");
     assert!(output.contains("the oldest backup is from 20"), "{output}");
     let output = host.palisade_fails("restore shop --yes --replace --only /run/else");

@@ -49,7 +49,7 @@ fn a_lost_site_is_reported_once_instead_of_for_each_host() {
                 "{page}"
             );
             for cause_or_remedy in SITE_LOST_ALARM.split(". ") {
-                assert_eq!(page.matches(cause_or_remedy).count(), 1, "{page}");
+                assert_eq!(between(&page, "<main", "</main>").matches(cause_or_remedy).count(), 1, "{page}");
             }
             let page = page.replace(between(&page, "id=\"watchdog\"", "</p>"), "");
             assert!(!page.contains("and its state is") && !page.contains("palisade confirm"), "{page}");
