@@ -17,6 +17,7 @@ use palisade_client::verdict::{
     describe_coverage, describe_unhealthy_probe, no_watchdog_note,
 };
 use palisade_client::versions;
+use palisade_config::ClusterProbe;
 use palisade_core::health::ProbeVerdict;
 use palisade_core::record::AlarmCode;
 
@@ -84,9 +85,9 @@ fn render(status: &Status, verdict: &ClusterVerdict, now: SystemTime) -> String 
         status.coordinator.as_deref().unwrap_or("none"),
     );
     text.push_str(&format!(
-        "connected hosts: {} ({} hosts count towards the quorum)\n\n",
+        "connected hosts: {} ({})\n\n",
         list_or_none(&status.view),
-        status.electorate.len(),
+        describe_voters(status)
     ));
     text.push_str(&sites::format_sites(status));
     text.push_str(&format_hosts(status));
@@ -102,11 +103,22 @@ fn render(status: &Status, verdict: &ClusterVerdict, now: SystemTime) -> String 
     text.extend(status.untested_notes().iter().map(|note| format!("Note: {note}\n")));
     text.push_str(&crate::backups::describe_running_jobs(status));
     // List the health probes that have started to fail but still count as healthy. Probes with a confirmed
-    // failure are already part of the verdict.
-    for probe in status.unhealthy_probes.iter().filter(|probe| probe.verdict == ProbeVerdict::Healthy) {
-        text.push_str(&format!("{}\n", describe_unhealthy_probe(probe)));
+    // failure are already part of the verdict, and so is the state that the cluster's own probes check.
+    for probe in &status.unhealthy_probes {
+        let is_cluster_probe = ClusterProbe::ALL.iter().any(|known| known.label() == probe.probe);
+        if probe.verdict == ProbeVerdict::Healthy && !is_cluster_probe {
+            text.push_str(&format!("{}\n", describe_unhealthy_probe(probe)));
+        }
     }
     text
+}
+
+/// Says how many hosts have a vote.
+pub(crate) fn describe_voters(status: &Status) -> String {
+    match status.electorate.len() {
+        1 => "1 host counts towards the quorum".to_owned(),
+        count => format!("{count} hosts count towards the quorum"),
+    }
 }
 
 /// Returns the verdict's title followed by the lines about each problem. If those would not fit into
@@ -151,10 +163,12 @@ fn describe_problem(problem: &Problem, now: SystemTime) -> Vec<String> {
         lines.extend(reason.iter().map(|reason| format!("  {reason}")));
     } else {
         let label = if problem.planned { "PLANNED" } else { "ALARM" };
-        let sentences: Vec<&str> =
-            [description].into_iter().chain(reason).chain(cluster_response).map(String::as_str).collect();
         let duration = duration.map(|duration| format!(" ({duration})")).unwrap_or_default();
-        lines.push(format!("{label}: {}{duration}{code}", sentences.join(". ")));
+        let mut line = format!("{label}: {description}{duration}");
+        for sentence in reason.iter().chain(cluster_response) {
+            line += &format!(". {sentence}");
+        }
+        lines.push(line + &code);
     }
 
     let (effects, other_causes): (Vec<&Problem>, Vec<&Problem>) =
@@ -352,6 +366,8 @@ fn list_or_none(names: &[String]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use palisade_client::status::UnhealthyProbeStatus;
+    use palisade_config::{FailurePolicy, ProbeLevel};
     use serde_json::{Value, json};
 
     use super::*;
@@ -448,6 +464,37 @@ A host may be unreachable for 10s before it is fenced
 Note: No hardware watchdog is active on a, c and d. If such a host and its fence devices lose power together, its workloads wait until an operator runs `palisade confirm`
 "
         );
+    }
+
+    #[test]
+    fn the_age_of_an_alarm_follows_its_first_sentence() {
+        let problem = Problem {
+            duration_ms: Some(7_000),
+            cluster_response: Some("If a is not back in 3.0 s, it is fenced".to_owned()),
+            ..Problem::alarm("a is unreachable")
+        };
+        assert_eq!(
+            describe_problem(&problem, palisade_os::time::from_unix_seconds(7)),
+            [
+                "ALARM: a is unreachable (for 7.0 s, since 00:00:00 UTC). If a is not back in 3.0 s, it is fenced"
+            ]
+        );
+    }
+
+    #[test]
+    fn an_unconfirmed_failure_is_listed_only_for_a_probe_of_the_host() {
+        let unconfirmed = |name: &str| UnhealthyProbeStatus {
+            probe: name.to_owned(),
+            level: ProbeLevel::Readiness,
+            verdict: ProbeVerdict::Healthy,
+            policy: FailurePolicy::Report,
+            reason: "no answer".to_owned(),
+            last_sample_verdict: Some(ProbeVerdict::Failed),
+        };
+        let unhealthy_probes = vec![unconfirmed("gateway"), unconfirmed(ClusterProbe::Witness.label())];
+        let status = Status { unhealthy_probes, ..Status::default() };
+        let text = render(&status, &ClusterVerdict::from_status(&status), SystemTime::now());
+        assert!(text.contains("probe gateway: ") && !text.contains("probe witness: "), "{text}");
     }
 
     #[test]

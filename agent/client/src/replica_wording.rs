@@ -47,7 +47,7 @@ pub fn remarks(workload: &str, replica: &ReplicaStatus) -> Vec<String> {
     }
     if replica.takeover_readiness() == TakeoverReadiness::Unknown {
         remarks.push(format!(
-            "{host} has not reported the state of its replica of {workload}. See `palisade status` on {host}"
+            "{host} has not reported the state of its replica of {workload}. If {host} is running, see `palisade status` there"
         ));
     }
     if !replica.restart_pending.is_empty() {

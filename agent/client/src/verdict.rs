@@ -245,7 +245,9 @@ impl Problem {
         if !self.reported_by.iter().any(|reporter| reporter == local_host) {
             self.description = format!("{}: {}", self.reported_by.join(", "), self.description);
         } else if self.reported_by.len() > 1 && self.is_about_reporter() && !self.planned {
-            self.description += &format!(" (on {})", crate::join_with_and(&self.reported_by));
+            let mut hosts = self.reported_by.clone();
+            hosts.sort();
+            self.description += &format!(" (on {})", crate::join_with_and(&hosts));
         }
     }
 

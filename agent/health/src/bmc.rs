@@ -201,7 +201,7 @@ fn read_remote(config: &Path, name: &str, cache: &mut BmcCache) -> Result<Vec<Bm
         }
     };
     result.and_then(require_sensors).map_err(|error| HostCheckError {
-        reason: format!("the fence device {device}: {}", error.reason),
+        reason: format!("fence device {device}: {}", error.reason),
         retry_delay: error.retry_delay.max(RETRY_AFTER_FAILURE),
         part_fault: None,
     })
@@ -211,7 +211,7 @@ fn read_remote(config: &Path, name: &str, cache: &mut BmcCache) -> Result<Vec<Bm
 fn require_sensors(parts: Vec<BmcPart>) -> Result<Vec<BmcPart>, HostCheckError> {
     if parts.iter().all(|part| part.reading.group == PartGroup::Board && part.reading.state == PartHealth::Ok)
     {
-        return Err("it has no sensors".to_owned().into());
+        return Err("the BMC has no sensors".to_owned().into());
     }
     Ok(parts)
 }

@@ -371,8 +371,13 @@ fn describe_absence(host: &HostStatus, status: &Status) -> Problem {
             ),
         )
     } else {
+        let state = if host.state == HostState::Unheard {
+            "has not been heard from since this agent started".to_owned()
+        } else {
+            format!("its state is `{}`", host.state)
+        };
         (
-            format!("{name} is unreachable, and its state is `{}`", host.state),
+            format!("{name} is unreachable, and {state}"),
             format!("Check the power and the network of {name}. Run `palisade why {name}` for details"),
         )
     };

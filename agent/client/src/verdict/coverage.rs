@@ -7,8 +7,8 @@
 use palisade_config::ClusterProbe;
 use palisade_core::record::AlarmCode;
 
-use super::{Problem, ProblemTopic};
-use crate::status::{CoverageGapCause, Status};
+use super::{Problem, ProblemTopic, advice};
+use crate::status::{CoverageGap, CoverageGapCause, Status};
 use crate::wording::join_with_and;
 
 /// Returns one problem for each gap. A host without a quorum has no forecast, and neither does an agent
@@ -25,7 +25,25 @@ pub(super) fn problems(status: &Status) -> Vec<Problem> {
         let description = "it is not known yet whether a failover would work".to_owned();
         return vec![problem(CoverageGapCause::Other, Vec::new(), description)];
     }
-    coverage.gaps.iter().map(|gap| problem(gap.cause, gap.workloads.clone(), gap.to_string())).collect()
+    coverage.gaps.iter().map(|gap| problem(gap.cause, gap.workloads.clone(), describe_gap(gap))).collect()
+}
+
+/// Describes a gap with all its reasons first, followed by each piece of their advice once.
+fn describe_gap(gap: &CoverageGap) -> String {
+    let mut reasons = Vec::new();
+    let mut remedies = Vec::new();
+    for reason in &gap.reasons {
+        let (cause, remedy) = advice::split(reason);
+        reasons.push(cause.to_owned());
+        if let Some(remedy) = remedy
+            && !remedies.contains(&remedy)
+        {
+            remedies.push(remedy);
+        }
+    }
+    let mut sentences = vec![CoverageGap { reasons, ..gap.clone() }.to_string()];
+    sentences.extend(remedies);
+    sentences.join(". ")
 }
 
 /// Whether the forecast already reports the problem that `probe` tests for, in more detail.

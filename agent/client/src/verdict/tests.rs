@@ -421,6 +421,17 @@ fn a_host_without_a_network_is_not_told_to_confirm_other_hosts_off() {
 }
 
 #[test]
+fn a_gap_with_several_reasons_gives_their_advice_once() {
+    let mut status = status_with_coverage_gap(CoverageGapCause::NoQuorum, &[]);
+    status.coverage.as_mut().unwrap().gaps[0].reasons =
+        names(&["a has no vote. Check the witness", "c has no vote. Check the witness"]);
+    let verdict = ClusterVerdict::from_status(&status);
+    let [gap] = verdict.problems.as_slice() else { panic!("{verdict:?}") };
+    assert_eq!(gap.description, "if b fails, the cluster loses quorum, because a has no vote; c has no vote");
+    assert_eq!(gap.remedy.as_deref(), Some("Check the witness"));
+}
+
+#[test]
 fn a_broken_fence_device_is_not_reported_again_by_its_probe() {
     let mut status = status_with_coverage_gap(CoverageGapCause::NoFenceProof, &[]);
     status.unhealthy_probes.push(UnhealthyProbeStatus {

@@ -304,7 +304,7 @@ fn quorum_summary(status: &Status) -> Vec<String> {
             status.host,
             describe_witness(&status.witness)
         ),
-        format!("connected hosts: {connected} ({} hosts count towards the quorum)", status.electorate.len()),
+        format!("connected hosts: {connected} ({})", crate::status_report::describe_voters(status)),
         String::new(),
     ]
 }
