@@ -43,7 +43,7 @@ enum Command {
         #[arg(long, conflicts_with = "records")]
         stay: bool,
     },
-    /// (of the demonstration's shell) Has its lab play steps of a scenario.
+    /// Used by the demonstration's shell: plays scenario steps in its lab.
     #[command(hide = true)]
     DemoSteps {
         /// The lab's directory.
@@ -52,7 +52,7 @@ enum Command {
         #[arg(required = true)]
         steps: Vec<String>,
     },
-    /// (of the demonstration's shell) Runs a command on the first of these hosts that works.
+    /// Used by the demonstration's shell: runs a command on the first working host.
     #[command(hide = true)]
     DemoEnter {
         /// The lab's directory.
@@ -64,8 +64,8 @@ enum Command {
         #[arg(last = true)]
         command: Vec<String>,
     },
-    /// Measures recovery times, what an agent of eight takes, the witness with 1,000 clusters, and BMC orders beside ipmitool's and
-    /// fence_ipmilan's.
+    /// Measures recovery times, an agent's resource use among eight hosts, the witness with 1,000 clusters, and BMC commands compared
+    /// with ipmitool and fence_ipmilan.
     Bench {
         /// Deaths per row.
         #[arg(long, default_value_t = 10)]
@@ -98,7 +98,7 @@ enum Command {
         #[arg(long, conflicts_with_all = ["devices", "witness"])]
         pacemaker: bool,
     },
-    /// Restores and proofs of real backups that are broken off at random moments.
+    /// Interrupts restores and restore tests of real backups at random moments.
     Backups {
         /// How many.
         #[arg(long, default_value_t = 4)]
@@ -116,7 +116,7 @@ enum Command {
         #[arg(long, requires = "speed", value_parser = backups::MEASURED_OPERATIONS)]
         only: Option<String>,
     },
-    /// Two copies of a real PostgreSQL database, while an administrator works, and hosts die, hang, part and return.
+    /// Runs two replicas of a real PostgreSQL database while an administrator works, and hosts crash, hang, are partitioned and return.
     Databases {
         /// How many rounds.
         #[arg(long, default_value_t = 5)]
@@ -124,7 +124,7 @@ enum Command {
         /// Repeats the work and the faults of a run.
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// The fence budget in the rounds. With the default of two hosts, most hosts that hang or part are not switched off.
+        /// The fence budget in the rounds. With the default of two hosts, most hosts that hang or are partitioned are not switched off.
         #[arg(long, conflicts_with_all = ["throughput", "deaths", "hangs"])]
         budget: Option<u8>,
         /// On a busy machine: a takeover in the rounds may take so much longer than `palisade copy list` has promised.
@@ -203,7 +203,7 @@ enum Command {
         #[arg(long, value_delimiter = ',', default_value = "1,2,3,4,5,6,7,8,9,10", value_parser = clap::value_parser!(u8).range(1..=10))]
         steps: Vec<u8>,
     },
-    /// One cluster grows old: an administrator works, faults happen, and judges outside Palisade collect on "All is well".
+    /// Runs one cluster through a long series of faults and administrative tasks, and checks "All is well" from outside.
     Year {
         /// How many events.
         #[arg(long, default_value_t = 60)]
@@ -265,35 +265,35 @@ enum Command {
         #[arg(long)]
         guests: bool,
     },
-    /// Plays one scenario aloud.
+    /// Plays one scenario, and prints each step.
     Play {
         /// Its name.
         name: String,
     },
-    /// Builds a lab and keeps it until it is interrupted, for a look around.
+    /// Starts a lab for manual work, and keeps it until you interrupt it.
     Up {
         /// Its hardware.
         hardware: PathBuf,
     },
-    /// (of a lab) Removes it once its process has ended.
+    /// Internal: removes a lab once its process has ended.
     #[command(hide = true)]
     Janitor {
         /// The lab's id.
         id: String,
     },
-    /// (of a host) Its first process.
+    /// Internal: the first process of a host.
     #[command(hide = true)]
     Host {
         /// The host's directory.
         dir: PathBuf,
     },
-    /// (of a machine with systemd) Its fake watchdog.
+    /// Internal: the fake watchdog of a machine with systemd.
     #[command(hide = true)]
     Watchdog {
         /// The host's directory.
         dir: PathBuf,
     },
-    /// (of a BMC) Its chassis: get power, set power 0, ...
+    /// Internal: the chassis of a BMC: get power, set power 0, ...
     #[command(hide = true)]
     Chassis {
         /// The host's directory.
