@@ -239,11 +239,17 @@ impl Problem {
         (self.planned, std::cmp::Reverse((self.condition, urgency)))
     }
 
-    /// Adds the reporting hosts to the description if `local_host` is not among them, or if several hosts
-    /// report the same unplanned problem about themselves.
+    /// Adds the reporting hosts to the description and the remedy if `local_host` is not among them, and to the
+    /// description if several hosts report the same unplanned problem about themselves.
     fn label_with_reporters(&mut self, local_host: &str) {
         if !self.reported_by.iter().any(|reporter| reporter == local_host) {
-            self.description = format!("{}: {}", self.reported_by.join(", "), self.description);
+            let hosts = self.reported_by.join(", ");
+            self.description = format!("{hosts}: {}", self.description);
+            if let Some(remedy) = &mut self.remedy
+                && !self.planned
+            {
+                *remedy += &format!(" (on {hosts})");
+            }
         } else if self.reported_by.len() > 1 && self.is_about_reporter() && !self.planned {
             let mut hosts = self.reported_by.clone();
             hosts.sort();

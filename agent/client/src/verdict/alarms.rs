@@ -176,7 +176,8 @@ fn refresh_probe(unhealthy: &UnhealthyProbeStatus, status: &Status) -> Option<Un
     let current = status.answer_probe(cluster_probe);
     // A missing admission or quorum is already reported as an outage.
     let is_reported_elsewhere = !status.admitted
-        || (cluster_probe == ClusterProbe::QuorumMargin && !status.quorate)
+        || (!status.quorate
+            && matches!(cluster_probe, ClusterProbe::QuorumMargin | ClusterProbe::FailoverCapacity))
         || has_alarm_for_probe(status, cluster_probe)
         || coverage::supersedes_probe(status, cluster_probe);
     if is_reported_elsewhere || current.verdict == ProbeVerdict::Healthy {

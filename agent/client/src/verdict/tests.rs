@@ -249,6 +249,11 @@ fn identical_alarms_from_several_hosts_are_merged() {
     };
     assert_eq!(lines(&a), ["memory is not locked (on a, b and c)"]);
     assert_eq!(lines(&healthy_status()), ["b, c: memory is not locked"]);
+
+    let remedy = |status: &Status| {
+        ClusterVerdict::with_members(status, &[b.clone(), c.clone()]).problems.remove(0).remedy.unwrap()
+    };
+    assert_eq!(remedy(&healthy_status()), format!("{} (on b, c)", remedy(&a)));
 }
 
 #[test]
@@ -418,6 +423,24 @@ fn a_host_without_a_network_is_not_told_to_confirm_other_hosts_off() {
     let [quorum] = verdict.problems.as_slice() else { panic!("{verdict:?}") };
     assert_eq!(quorum.reason.as_deref(), Some("this host has no network. a cannot reach b and c"));
     assert_eq!(quorum.remedy.as_deref(), Some("Check the host's network interface, cable and switch port"));
+}
+
+#[test]
+fn a_lost_quorum_is_not_reported_again_as_missing_capacity() {
+    let mut status = Status { quorate: false, view: names(&["a"]), ..healthy_status() };
+    status.workloads[0].busy_hosts = names(&["a"]);
+    status.unhealthy_probes.push(UnhealthyProbeStatus {
+        probe: palisade_config::ClusterProbe::FailoverCapacity.label().to_owned(),
+        level: ProbeLevel::Readiness,
+        verdict: ProbeVerdict::Failed,
+        policy: FailurePolicy::Report,
+        reason: "no other host could run db".to_owned(),
+        last_sample_verdict: None,
+    });
+    status.stranded_workloads = names(&["db"]);
+    let verdict = ClusterVerdict::from_status(&status);
+    let [quorum] = verdict.problems.as_slice() else { panic!("{verdict:?}") };
+    assert!(quorum.remedy.as_ref().unwrap().starts_with("Check b and c first."), "{quorum:?}");
 }
 
 #[test]

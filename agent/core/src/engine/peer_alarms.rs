@@ -90,9 +90,8 @@ impl Engine {
                 .unanswered_since()
                 .is_some_and(|since| self.now >= since.after(MAX_WITNESS_SILENCE));
         if is_silent && self.is_quorate(self.now) {
-            let message = format!(
-                "the witness has not answered for more than {MAX_WITNESS_SILENCE}: check the witness, its broker and the network"
-            );
+            let message =
+                "the witness does not answer. Check the witness, its broker and the network".to_owned();
             self.alarms.raise(&mut self.actions, AlarmCode::WitnessSilent, message);
         } else {
             self.alarms.clear(&mut self.actions, AlarmCode::WitnessSilent);

@@ -127,7 +127,7 @@ fn the_witness_must_answer_each_remaining_host() {
         (|reports| reports[2].witness.answered_ago_ms = Some(60_000), "the witness does not answer c"),
         (
             |reports| reports[2].witness.rejects_cluster = true,
-            "the witness does not answer c, or cannot vote there",
+            "the witness does not answer c, or withholds its vote",
         ),
         (|reports| reports.truncate(3), "d has not reported whether it reaches the witness"),
     ];

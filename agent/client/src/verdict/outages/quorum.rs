@@ -11,6 +11,9 @@ use super::{Outage, Problem, QUORUM_NAME, advice, join_sentences};
 use crate::status::{HostState, LocalWorkloadState, Status};
 use crate::wording::{join_with_and, join_with_or};
 
+/// A host without quorum cannot tell whether the others have failed or it is cut off from them.
+const CONFIRM_WARNING: &str = "Confirming a host that is still running can corrupt data";
+
 /// Returns the outage of a host without a quorum. A host in maintenance has given up its quorum on purpose,
 /// and has no outage.
 pub(super) fn outage(status: &Status) -> Option<Outage<'_>> {
@@ -135,10 +138,10 @@ impl MissingHosts {
                 join_with_and(&self.unconnected)
             )),
             [host] => Some(format!(
-                "Start {host}, or repair the network to it. If it has failed, make sure that it has no power, then run `palisade confirm {host} --checked TEXT`"
+                "Check {host} first. If it is running, repair the network. If it is off, start it. If it cannot start, cut its power, then run `palisade confirm {host} --checked TEXT`. {CONFIRM_WARNING}"
             )),
             hosts => Some(format!(
-                "Start {0}, or repair the network to them. If one has failed, make sure that it has no power, then run `palisade confirm HOST --checked TEXT`",
+                "Check {0} first. If they are running, repair the network. If they are off, start them. If one cannot start, cut its power, then run `palisade confirm HOST --checked TEXT`. {CONFIRM_WARNING}",
                 join_with_and(hosts)
             )),
         }

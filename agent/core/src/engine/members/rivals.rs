@@ -97,7 +97,7 @@ impl Engine {
                 self.workloads.local_phases().keys().map(|id| self.named_workload(*id).name).collect();
             let name_list = if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) };
             let message = format!(
-                "{sender_name} has counted {local_name} as off while {local_name} still ran workloads{name_list}, so they may have run twice. {local_name} kills them. Check their data, and restore it if it is damaged. Then run `palisade notify ack`"
+                "{local_name} was still running workloads{name_list} after {sender_name} considered it off, so they may have run twice. The instances on {local_name} are killed. Check their data, and restore it if it is damaged"
             );
             self.report_split_brain(None, &message);
         }

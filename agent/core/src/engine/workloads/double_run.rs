@@ -45,7 +45,7 @@ impl Engine {
         let local_host = self.host_name(self.me.host);
         let other_host = self.host_name(other.host);
         let description = format!(
-            "workload {name} has run on {local_host} and on {other_host} at the same time. {killing_host} kills it. Check its data, and restore it if it is damaged. Then run `palisade notify ack`"
+            "workload {name} has run on {local_host} and on {other_host} at the same time. The instance on {killing_host} is killed. Check its data, and restore it if it is damaged"
         );
         self.report_split_brain(Some(id), &description);
     }

@@ -239,7 +239,7 @@ impl Forecast {
                 format!("the votes of {survivors} and of the witness are enough for quorum")
             }
             VoteSufficiency::WitnessFails(hosts) => format!(
-                "the witness does not answer {}, or cannot vote there. Check the witness, its broker and the network",
+                "the witness does not answer {}, or withholds its vote. Check the witness, its broker and the network",
                 join_with_and(hosts)
             ),
             VoteSufficiency::WitnessUnreported(hosts) => format!(
