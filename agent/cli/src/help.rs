@@ -7,7 +7,10 @@ use std::ffi::OsString;
 
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
 
-use crate::commands::{COMMON_COMMANDS, CommandLine, HELP_SECTIONS, SYNONYMS};
+use crate::commands::COMMON_COMMANDS;
+use crate::commands::CommandLine;
+use crate::commands::HELP_SECTIONS;
+use crate::commands::SYNONYMS;
 use crate::terminal::{DEFAULT_COLUMNS, wrap};
 
 const NAME_WIDTH: usize = 13;
