@@ -250,7 +250,11 @@ impl Watch {
                     Some(_) => vec![format!("Unknown. The last verdict was: {}", verdict.title)],
                     None => status_report::verdict_lines(status, verdict, wall_time, max_lines),
                 };
-                lines.extend(limit_lines(verdict_lines, max_lines, "more problems"));
+                let verdict_lines = limit_lines(verdict_lines, max_lines, "more problems");
+                // A cause often ends its line, so long lines are cut only if the tables need the room.
+                let wrapped: Vec<String> =
+                    verdict_lines.iter().flat_map(|line| wrap_indented(line, columns)).collect();
+                lines.extend(if wrapped.len() <= content_rows / 2 { wrapped } else { verdict_lines });
                 let restores = palisade_client::running_restores::in_cluster(status);
                 let restores = restores.iter().map(crate::running_restores::describe).collect();
                 lines.extend(limit_lines(restores, max_lines, "more restores"));
@@ -284,6 +288,19 @@ impl Watch {
         );
         vec![outage_line, outage.last_error.clone(), refresh_line]
     }
+}
+
+/// Breaks `line` into lines that fit into `columns`. All but the first are indented.
+fn wrap_indented(line: &str, columns: usize) -> Vec<String> {
+    const CONTINUATION_INDENT: &str = "    ";
+    let text = line.trim_start();
+    let mut indent = line.strip_suffix(text).unwrap_or_default();
+    let mut lines = Vec::new();
+    for part in terminal::wrap(text, columns.saturating_sub(CONTINUATION_INDENT.len())) {
+        lines.push(format!("{indent}{part}"));
+        indent = CONTINUATION_INDENT;
+    }
+    lines
 }
 
 /// Formats a time as `14:03:22`, in UTC.
@@ -467,6 +484,15 @@ mod tests {
             assert!(screen.contains(part), "{part}\n{screen}");
         }
         assert!(frame[23].ends_with("UTC, refreshed every 1.0 s; q quits"), "{screen}");
+    }
+
+    #[test]
+    fn a_long_problem_is_wrapped_if_there_is_room() {
+        let mut watch = sample_watch(3, 1);
+        let (answer, _) = watch.last_answer.as_mut().unwrap();
+        answer.verdict.problems[0].description = format!("{}the cause", "some words ".repeat(10));
+        let frame = watch.frame((80, 24), Instant::now(), SystemTime::UNIX_EPOCH);
+        assert!(frame[2].starts_with("    ") && frame[2].ends_with("the cause"), "{frame:?}");
     }
 
     #[test]
