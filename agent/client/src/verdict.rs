@@ -67,6 +67,9 @@ pub struct Problem {
     /// The code under which the manual lists the problem.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<AlarmCode>,
+    /// What would prevent a failover, if the problem is a gap in the coverage.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gap: Option<CoverageGapCause>,
     /// How long the problem has lasted, if that is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "for_ms")]
@@ -188,10 +191,11 @@ impl Problem {
             | ProblemTopic::NamedState(_)
             | ProblemTopic::Other => None,
         };
+        let gap = if let ProblemTopic::CoverageGap(cause, _) = &topic { Some(*cause) } else { None };
         let message = description.into();
         let (cause, advice) = advice::split(&message);
         let remedy = advice.or_else(|| code.and_then(advice::for_alarm).map(str::to_owned));
-        Self { topic, code, remedy, ..Self::alarm(cause) }
+        Self { topic, code, gap, remedy, ..Self::alarm(cause) }
     }
 
     fn with_topic_name(name: impl Into<String>, description: impl Into<String>) -> Self {

@@ -293,7 +293,9 @@ fn health_check_problems(status: &Status) -> Vec<Problem> {
         };
         let name = &workload.name;
         if check.state == CheckState::Waiting {
-            let failure = check.last_failure.as_ref().map(|failure| format!(": {failure}"));
+            let failure = check.last_failure.as_ref().map(|failure| {
+                format!(": {failure}. If this lasts, look at the service's log, and at its `check` in cluster.toml")
+            });
             problems.push(Problem::with_topic_name(
                 format!("{STARTING_TOPIC_PREFIX}{name}"),
                 format!("{name} has not answered yet{}", failure.unwrap_or_default()),
@@ -372,13 +374,12 @@ fn describe_absence(host: &HostStatus, status: &Status) -> Problem {
             ),
         )
     } else {
-        let state = if host.state == HostState::Unheard {
-            "has not been heard from since this agent started".to_owned()
-        } else {
-            format!("its state is `{}`", host.state)
-        };
+        let mut description = format!("{name} is unreachable");
+        if host.state != HostState::Unheard {
+            description += &format!(", and its state is `{}`", host.state);
+        }
         (
-            format!("{name} is unreachable, and {state}"),
+            description,
             format!("Check the power and the network of {name}. Run `palisade why {name}` for details"),
         )
     };

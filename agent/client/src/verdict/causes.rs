@@ -5,7 +5,7 @@ use palisade_config::ClusterProbe;
 use palisade_core::record::AlarmCode;
 
 use super::outages::Outage;
-use super::{Problem, ProblemTopic};
+use super::{ClusterCondition, Problem, ProblemTopic};
 use crate::status::{CoverageGapCause, HostState, HostStatus, Status};
 
 /// How long a host that has left the cluster is assumed to be rebooting. A large server spends minutes
@@ -35,16 +35,23 @@ pub(super) fn planned_absence_reason(host: &HostStatus, status: &Status) -> Opti
 /// Whether `consequence` goes without saying, because `cause` reports an outage or an absent host.
 pub(super) fn is_implied(consequence: &Problem, cause: &Problem) -> bool {
     const ABSENCES: [AlarmCode; 2] = [AlarmCode::HostInMaintenance, AlarmCode::HostDrained];
-    const IMPLIED: [AlarmCode; 5] = [
+    const IMPLIED: [AlarmCode; 4] = [
         AlarmCode::FencePathFailed,
-        AlarmCode::HostLossNotCovered,
         AlarmCode::LinkSilent,
         AlarmCode::ProbeFailed,
         AlarmCode::ReplicaMissing,
     ];
     // Outages and missing hosts have no code.
-    cause.code.is_none_or(|code| ABSENCES.contains(&code))
-        && consequence.code.is_some_and(|code| IMPLIED.contains(&code))
+    if cause.code.is_some_and(|code| !ABSENCES.contains(&code)) {
+        return false;
+    }
+    if consequence.code == Some(AlarmCode::HostLossNotCovered) {
+        // Fewer hosts obviously mean fewer votes and less room, but not that fencing is paused or broken.
+        // During an outage, the next failure can wait until this one is resolved.
+        return cause.condition == ClusterCondition::Down
+            || matches!(consequence.gap, Some(CoverageGapCause::NoQuorum | CoverageGapCause::NoCapacity));
+    }
+    consequence.code.is_some_and(|code| IMPLIED.contains(&code))
 }
 
 /// Combines outages and alarms into one list. An alarm that results from a host's absence becomes a

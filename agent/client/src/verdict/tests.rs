@@ -444,6 +444,27 @@ fn a_lost_quorum_is_not_reported_again_as_missing_capacity() {
 }
 
 #[test]
+fn planned_work_hides_only_the_gaps_that_go_without_saying() {
+    for (cause, is_shown) in [
+        (CoverageGapCause::NoQuorum, false),
+        (CoverageGapCause::NoCapacity, false),
+        (CoverageGapCause::FenceBudgetSpent, true),
+        (CoverageGapCause::NoFenceProof, true),
+        (CoverageGapCause::Other, true),
+    ] {
+        let mut status = status_with_coverage_gap(cause, &[]);
+        status.hosts[2].state = "maintenance".into();
+        status.hosts[2].maintenance_remaining_ms = Some(MINUTE);
+        add_alarm(&mut status, AlarmCode::HostInMaintenance, about_host("c"), "c is in maintenance");
+        // The command line receives the verdict as JSON.
+        let verdict: ClusterVerdict =
+            serde_json::from_value(serde_json::json!(ClusterVerdict::from_status(&status))).unwrap();
+        let [maintenance] = verdict.problems.as_slice() else { panic!("{verdict:?}") };
+        assert_eq!(maintenance.shown_consequences().count(), usize::from(is_shown), "{cause:?}");
+    }
+}
+
+#[test]
 fn a_gap_with_several_reasons_gives_their_advice_once() {
     let mut status = status_with_coverage_gap(CoverageGapCause::NoQuorum, &[]);
     status.coverage.as_mut().unwrap().gaps[0].reasons =

@@ -172,7 +172,7 @@ impl Engine {
             ("a command to power this host off may still take effect", WithheldReason::OwnPowerOffPending)
         };
         let explanation = format!(
-            "{cause}, and the state that {} reports is {}",
+            "{cause}, and {} reports that the host is {}",
             self.device_name(device),
             describe_reading(reading)
         );
