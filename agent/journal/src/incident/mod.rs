@@ -262,7 +262,11 @@ fn newest_matching_reports(
         .collect();
     newest.reverse();
     newest.extend(ChangeSearch::new(records, names).newest_changes(max_count, filter));
-    newest.sort_by_key(|(start_index, _)| *start_index);
+    // A list shows the time of the first step, which can precede the first record.
+    newest.sort_by_key(|(start_index, report)| {
+        let first_record_ms = records.get(*start_index).map(|record| record.time_ms);
+        (report.summary.first_step_ms().or(first_record_ms), *start_index)
+    });
 
     let excess = newest.len().saturating_sub(max_count);
     newest.into_iter().skip(excess).map(|(_, report)| report).collect()

@@ -1,10 +1,14 @@
 //! Lists the actions that were not taken during an incident, with the reasons. An operator often needs to
 //! know these as much as the actions that were taken.
 
+use std::collections::BTreeMap;
+
 use palisade_client::sanitize_line;
 use palisade_core::record::{
-    Alarm, AlarmCode, ClaimDropped, FenceFailed, Operator, ProofBasis, Quorum, Withheld, WithheldReason,
+    Alarm, AlarmCode, ClaimDropped, FenceFailed, Operator, OrderIntended, ProofBasis, Quorum, Withheld,
+    WithheldReason, WithheldStep,
 };
+use palisade_ladder::DeviceCommand;
 
 use super::facts::IncidentFacts;
 use super::typed_record::TypedRecord;
@@ -33,7 +37,9 @@ fn all_sentences(facts: &IncidentFacts<'_>) -> Vec<String> {
             sentences.push(wording::workloads_not_started_without_proof(facts.host));
         } else if let Some(dropped) = TypedRecord::<ClaimDropped>::from_record(record) {
             sentences.push(wording::claim_dropped(&dropped));
-        } else if let Some(withheld) = TypedRecord::<Withheld>::from_record(record) {
+        } else if let Some(withheld) = TypedRecord::<Withheld>::from_record(record)
+            && is_omission(facts, &withheld)
+        {
             sentences.push(wording::withheld(&withheld));
         } else if let Some(order) = TypedRecord::<Operator>::from_record(record)
             && order.refusal.is_some()
@@ -42,11 +48,9 @@ fn all_sentences(facts: &IncidentFacts<'_>) -> Vec<String> {
         }
     }
 
-    for alarm in facts.records_of_kind::<Alarm>() {
-        let is_about_hardware = alarm.subject.host_part.is_some();
-        if alarm.code != Some(AlarmCode::FenceFailed) && !is_about_hardware && facts.is_still_active(&alarm) {
-            sentences.push(wording::alarm(&alarm));
-        }
+    // The summary about a workload already says why it is down.
+    if facts.workload.is_none() {
+        sentences.extend(workloads_not_started(facts));
     }
 
     let death = facts.death_proof();
@@ -62,6 +66,38 @@ fn all_sentences(facts: &IncidentFacts<'_>) -> Vec<String> {
         sentences.push(wording::no_quorum(facts.host, &quorum));
     }
     sentences
+}
+
+/// Whether a withheld step is still missing. It is not if it had become unnecessary, or was taken later.
+fn is_omission(facts: &IncidentFacts<'_>, withheld: &TypedRecord<'_, Withheld>) -> bool {
+    if withheld.reason == Some(WithheldReason::AlreadyDead) {
+        return false;
+    }
+    let mut later_power_offs = facts
+        .records_of_kind::<OrderIntended>()
+        .filter(|order| order.command == DeviceCommand::Off && order.timed.time_ms > withheld.timed.time_ms);
+    match withheld.step {
+        // Only the description names the device.
+        Some(WithheldStep::DeviceOrder) => {
+            !later_power_offs.any(|order| withheld.action.split(' ').any(|word| word == order.device))
+        }
+        Some(WithheldStep::Fence | WithheldStep::PowerOff) => later_power_offs.next().is_none(),
+        Some(WithheldStep::AcceptProof | WithheldStep::RestorePower | WithheldStep::Other) | None => true,
+    }
+}
+
+/// Returns one sentence for each workload that is still waiting to be started.
+fn workloads_not_started(facts: &IncidentFacts<'_>) -> Vec<String> {
+    let mut sentence_by_workload = BTreeMap::new();
+    for alarm in facts.records_of_kind::<Alarm>() {
+        if matches!(alarm.code, Some(AlarmCode::RunsNowhere | AlarmCode::WorkloadHeldBack))
+            && let Some(workload) = &alarm.record.subject.workload
+            && facts.is_still_active(&alarm)
+        {
+            sentence_by_workload.insert(workload, wording::workload_not_started(workload, &alarm));
+        }
+    }
+    sentence_by_workload.into_values().collect()
 }
 
 /// If the host was not fenced because the peer that lost contact with it had no quorum, returns the last

@@ -4,9 +4,9 @@
 //! record.
 
 use std::fmt;
-use std::time::{Duration, UNIX_EPOCH};
 
 use palisade_client::sanitize_line;
+use palisade_os::time::from_unix_ms;
 use serde::Serialize;
 
 use super::TimedRecord;
@@ -50,7 +50,7 @@ impl SummaryStep {
     /// Creates a step that has no record of its own, and happened `offset_ms` after `record` was written.
     pub(super) fn offset_from(record: &TimedRecord, offset_ms: i64, text: impl AsRef<str>) -> Self {
         let wall_ms = wall_ms(&record.line.time).saturating_add(offset_ms).clamp(0, MAX_WALL_MS);
-        let time = UNIX_EPOCH + Duration::from_millis(wall_ms.unsigned_abs());
+        let time = from_unix_ms(wall_ms.unsigned_abs());
         Self {
             time: humantime::format_rfc3339_millis(time).to_string(),
             text: sanitize_line(text.as_ref()),
@@ -75,6 +75,11 @@ impl IncidentSummary {
     pub(super) fn new(result: impl AsRef<str>) -> Self {
         let result = sanitize_line(result.as_ref());
         Self { main_clause: result.clone(), result, steps: Vec::new(), notes: Vec::new() }
+    }
+
+    /// Returns the time of the first step, on the common clock of all journals.
+    pub(super) fn first_step_ms(&self) -> Option<i64> {
+        self.steps.first().map(|step| step.common_time_ms)
     }
 
     /// Extends the result by what followed from it, such as `db moved to b`.

@@ -204,7 +204,10 @@ b was NOT fenced: fencing is in shadow mode
         "b",
         "b was NOT fenced: the fence budget is spent and bmc-b reads on; ",
     );
-    assert_eq!(report.actions_not_taken.len(), 2, "{:?}", report.actions_not_taken);
+    assert_eq!(
+        report.actions_not_taken,
+        ["cutting the power of b: the fence budget is spent and bmc-b reads on"]
+    );
     let reason = "an operator has disarmed fencing: it is sent once that is over";
     assert_headline_starts_with(
         vec![with_b_silent().with_withheld(0, order, reason)],

@@ -251,9 +251,12 @@ nothing happened to b since 2026-11-30T14:03:10.000Z
 /// An alarm can end long after the incident. The report must then omit it, as `palisade status` does.
 #[test]
 fn an_alarm_that_ended_after_the_incident_is_not_listed() {
-    let witness = "the witness has not answered for more than 3 s";
+    let message = "workload db runs nowhere";
+    let code = Some(record::AlarmCode::RunsNowhere);
+    let subject = || AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
     let incident = || {
-        with_b_silent().with_alarm(5, witness).with_off_order(0, "b", "bmc-b").with_proof(
+        let alarm = record::Alarm { message: message.to_owned(), code, subject: subject() };
+        with_b_silent().with_event(5, alarm).with_off_order(0, "b", "bmc-b").with_proof(
             4,
             "b",
             "power_off",
@@ -261,18 +264,12 @@ fn an_alarm_that_ended_after_the_incident_is_not_listed() {
         )
     };
     let is_alarm_listed = |journal: JournalBuilder| {
-        merged_report(vec![journal], "b")
-            .actions_not_taken
-            .iter()
-            .any(|text| text.contains("still has an alarm"))
+        merged_report(vec![journal], "b").actions_not_taken.iter().any(|text| text.contains(message))
     };
     assert!(is_alarm_listed(incident()));
     assert!(is_alarm_listed(incident().with_quorum(600_000, true, &["a", "c"], "2 of 3")));
-    let cleared = Event::AlarmCleared(record::AlarmCleared {
-        message: witness.to_owned(),
-        code: None,
-        subject: AlarmSubject::default(),
-    });
+    let cleared =
+        Event::AlarmCleared(record::AlarmCleared { message: message.to_owned(), code, subject: subject() });
     assert!(!is_alarm_listed(incident().with_event(600_000, cleared)));
     assert!(!is_alarm_listed(
         incident()

@@ -524,11 +524,11 @@ pub(in super::super) fn lost_without_decision(host: &str, writer: &str) -> Incid
 
 /// Describes an operator's command that was refused, or that had no further effect.
 pub(in super::super) fn operator_command(host: &str, request: &TypedRecord<'_, Operator>) -> IncidentSummary {
-    let result = match request.refusal {
-        Some(_) => format!("nothing was done to {host}: an operator's command was refused"),
-        None => format!("an operator's command for {host} was accepted"),
-    };
-    IncidentSummary::new(result).with_steps(order_steps(request))
+    if request.refusal.is_none() {
+        return super::order_accepted(request);
+    }
+    IncidentSummary::new(format!("nothing was done to {host}: an operator's command was refused"))
+        .with_steps(order_steps(request))
 }
 
 pub(in super::super) fn action_withheld(host: &str, withheld: &TypedRecord<'_, Withheld>) -> IncidentSummary {

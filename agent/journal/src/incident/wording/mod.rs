@@ -10,10 +10,10 @@ pub(super) mod workload;
 use palisade_client::duration::format_precise_duration;
 use palisade_core::record::{Alarm, FenceDecided, FenceFailed, FenceFailure, FenceReason, Operator};
 
-use super::SummaryStep;
 use super::clocks::clamp_span_ms;
 use super::legacy_records::operator_name;
 use super::typed_record::{ExclusionOrder, TypedRecord, VoteState};
+use super::{IncidentSummary, SummaryStep};
 
 pub(super) fn last_contact(host: &str, observer: &str) -> String {
     format!("last contact between {observer} and {host}")
@@ -55,6 +55,12 @@ pub(super) fn order_step(order: &TypedRecord<'_, Operator>) -> SummaryStep {
 /// Describes an operator's order, and the agent's answer to it.
 fn order_steps(order: &TypedRecord<'_, Operator>) -> [SummaryStep; 2] {
     [order_step(order), SummaryStep::at(order.timed, &order.outcome)]
+}
+
+/// Describes an operator's command whose effect is not in the given journals.
+pub(super) fn order_accepted(order: &TypedRecord<'_, Operator>) -> IncidentSummary {
+    IncidentSummary::new(format!("an operator's command was accepted: {}", order.order_description))
+        .with_steps(order_steps(order))
 }
 
 pub(super) fn format_list<'a>(names: impl IntoIterator<Item = &'a str>, if_empty: &str) -> String {

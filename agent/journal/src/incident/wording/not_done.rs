@@ -29,8 +29,8 @@ pub(in super::super) fn claim_dropped(dropped: &TypedRecord<'_, ClaimDropped>) -
     format!("starting {} on {}: {}", dropped.workload, dropped.timed.writer(), dropped.reason)
 }
 
-pub(in super::super) fn alarm(alarm: &TypedRecord<'_, Alarm>) -> String {
-    format!("{} still has an alarm: {}", alarm.timed.writer(), alarm.message)
+pub(in super::super) fn workload_not_started(workload: &str, alarm: &TypedRecord<'_, Alarm>) -> String {
+    format!("starting {workload}: {}", alarm.message)
 }
 
 pub(in super::super) fn power_was_off() -> String {

@@ -27,6 +27,9 @@ fn describe_change(details: &ChangeDetails<'_>) -> String {
             format!("{name} was live-migrated from {from} to {to}")
         }
         (Some(from), Some(to)) => format!("{name} moved from {from} to {to}"),
+        (Some(from), None) if matches!(final_state, FinalState::Unknown) && details.was_handed_over() => {
+            format!("{name} was moved off {from}")
+        }
         (Some(from), None) => format!("{name} was stopped on {from}"),
         (None, Some(to)) => format!("{name} was started on {to}"),
         (None, None) if matches!(final_state, FinalState::Stopped) => format!("{name} was stopped"),

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use palisade_core::record::{
-    Alarm, AlarmCleared, AlarmCode, Desired, Event, Operator, OrderKind, Placed, Workload,
+    Alarm, AlarmCleared, AlarmCode, Desired, Event, Operator, OrderKind, Placed, Started, Workload,
     WorkloadChangeReason, WorkloadState,
 };
 
@@ -83,10 +83,12 @@ pub(super) fn find_changes(records: &[TimedRecord], name: &str) -> Vec<WorkloadC
         desired_version: 0,
         is_stopped_by_operator: false,
         current_host: None,
+        rebooted_host: None,
         open: None,
         finished: Vec::new(),
     };
     for (index, record) in records.iter().enumerate() {
+        finder.forget_stale_host(record);
         if let Some(event) = finder.classify(record) {
             finder.push_record(index, record, event);
         }
@@ -104,6 +106,8 @@ struct ChangeFinder<'a> {
     is_stopped_by_operator: bool,
     /// The host that runs the workload, or has been chosen to.
     current_host: Option<&'a str>,
+    /// Set if the current host has rebooted, and no record has shown where the workload is since.
+    rebooted_host: Option<&'a str>,
     open: Option<OpenChange<'a>>,
     finished: Vec<WorkloadChange>,
 }
@@ -132,6 +136,29 @@ impl OpenChange<'_> {
 impl<'a> ChangeFinder<'a> {
     fn is_about(&self, name: Option<&String>) -> bool {
         name.is_some_and(|name| name == self.name)
+    }
+
+    /// Forgets the current host if it has rebooted, and then loses another host. The workload may have failed
+    /// over to that host in the meantime, without a record in the given journals.
+    fn forget_stale_host(&mut self, record: &'a TimedRecord) {
+        let writer = Some(record.writer());
+        if writer != self.current_host {
+            return;
+        }
+        if matches!(record.event, Some(Event::Started(Started { resumed: false, .. }))) {
+            self.rebooted_host = writer;
+        } else if self.rebooted_host == writer
+            && matches!(&record.event, Some(Event::View(view)) if !view.lost.is_empty())
+        {
+            self.current_host = None;
+        }
+    }
+
+    /// Whether the records so far show the workload running, with no change in progress.
+    fn is_running(&self) -> bool {
+        self.current_host.is_some()
+            && self.rebooted_host.is_none()
+            && self.open.as_ref().is_some_and(|open| open.ended_ms.is_some())
     }
 
     /// Returns what `record` means for the workload, or `None` if it is irrelevant.
@@ -192,7 +219,10 @@ impl<'a> ChangeFinder<'a> {
         let restarts_primary =
             order.order == Some(OrderKind::RestartReplica) && self.current_host == Some(writer);
         let is_harmless_task = order.order.is_some_and(OrderKind::is_replica_task) && !restarts_primary;
+        let is_needless_start =
+            order.order == Some(OrderKind::Start) && order.refusal.is_none() && self.is_running();
         if is_harmless_task
+            || is_needless_start
             || IGNORED_ORDERS.contains(&order.order)
             || !self.is_about(order.subject.workload.as_ref())
         {
@@ -288,6 +318,7 @@ impl<'a> ChangeFinder<'a> {
                 open.deadline_ms = None;
                 if let Some(host) = placed_host(record) {
                     self.current_host = Some(host);
+                    self.rebooted_host = None;
                     // The start on another host is in that host's journal, which may be missing.
                     if host != writer {
                         open.deadline_ms = Some(now_ms + AFTERMATH_MS);
@@ -302,6 +333,7 @@ impl<'a> ChangeFinder<'a> {
             WorkloadEvent::Running | WorkloadEvent::FoundByNewAgent => {
                 open.ended_ms = Some(now_ms);
                 self.current_host = Some(writer);
+                self.rebooted_host = None;
             }
             WorkloadEvent::Refused | WorkloadEvent::Alarm { is_down: false } | WorkloadEvent::Cleared => {
                 // These do not affect the workload, so a change that begins with one is over at once.

@@ -77,6 +77,23 @@ impl<'a> ChangeDetails<'a> {
         updates.find(|update| update.state == WorkloadState::Stopped).map(|update| update.timed)
     }
 
+    /// Whether any record shows that the workload was stopped, started or assigned to a host.
+    pub(super) fn has_recorded_effect(&self) -> bool {
+        self.records_of_kind::<Workload>().next().is_some()
+            || self.records_of_kind::<Placed>().next().is_some()
+            || self.records_of_kind::<Desired>().next().is_some()
+    }
+
+    /// Whether the workload's host stopped it so that another host could run it.
+    pub(in super::super) fn was_handed_over(&self) -> bool {
+        self.records_of_kind::<Workload>().any(|update| {
+            matches!(
+                update.reason,
+                Some(WorkloadChangeReason::Moved { .. } | WorkloadChangeReason::Evacuated { .. })
+            )
+        })
+    }
+
     /// The host that the change is mostly about.
     pub(super) fn main_host(&self) -> &'a str {
         self.previous_host.unwrap_or(self.first_record.writer())

@@ -18,7 +18,7 @@ use palisade_core::record::{Alarm, AlarmCleared, Desired, Operator};
 use super::grouping::{self, Incident};
 use super::typed_record::{ExclusionOrder, TypedRecord};
 use super::wording::workload as wording;
-use super::wording::{exclusion_step, order_step};
+use super::wording::{exclusion_step, order_accepted, order_step};
 use super::{
     ClusterNames, IncidentCause, IncidentReport, IncidentSummary, ReportFilter, SummaryStep, TimedRecord,
     build_report_with,
@@ -237,6 +237,9 @@ fn explain_change(
     let (cause, mut summary) = match reason {
         ChangeReason::Order(order) if order.refusal.is_some() => {
             return (IncidentCause::OrderRefused, wording::order_refused(name, order));
+        }
+        ChangeReason::Order(order) if !details.has_recorded_effect() => {
+            (IncidentCause::WorkloadOrder, order_accepted(order))
         }
         ChangeReason::Order(order) => (
             IncidentCause::WorkloadOrder,

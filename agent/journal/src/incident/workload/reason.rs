@@ -2,8 +2,8 @@
 //! incident of its host.
 
 use palisade_core::record::{
-    Admitted, Alarm, AlarmCode, Desired, Founded, Left, Operator, Placed, Workload, WorkloadChangeReason,
-    WorkloadState,
+    Admitted, Alarm, AlarmCode, Dead, Desired, Founded, Left, Operator, Placed, Workload,
+    WorkloadChangeReason, WorkloadState,
 };
 
 use super::super::facts::IncidentFacts;
@@ -13,6 +13,9 @@ use super::super::wording::workload as wording;
 use super::super::{IncidentCause, IncidentSummary, TimedRecord, cause};
 use super::ChangeSearch;
 use super::details::{ChangeDetails, FinalState};
+
+/// A failover begins within this time after the workload's host was confirmed off.
+const FAILOVER_START_MS: i64 = 10_000;
 
 /// Why the workload changed.
 pub(super) enum ChangeReason<'a> {
@@ -45,6 +48,13 @@ pub(super) struct ExplainedIncident {
     pub(super) incident: Incident,
     pub(super) cause: IncidentCause,
     pub(super) summary: IncidentSummary,
+}
+
+impl ExplainedIncident {
+    /// A host that was lost and is back has kept its workloads.
+    fn has_kept_workloads(&self) -> bool {
+        matches!(self.cause, IncidentCause::NotFenced | IncidentCause::Lost) && !self.incident.is_ongoing
+    }
 }
 
 impl ChangeReason<'_> {
@@ -194,10 +204,28 @@ impl<'a> ChangeDetails<'a> {
     fn causing_host_incident(&self, search: &ChangeSearch<'_>) -> Option<ExplainedIncident> {
         let candidates =
             || search.host_incidents().filter(|incident| incident.record_indices.contains(&self.start_index));
-        let of_previous_host = candidates().filter(|incident| self.previous_host == Some(&incident.host));
-        of_previous_host
-            .chain(candidates())
-            .find_map(|incident| self.explain_if_workloads_ended(incident, search))
+        let explain = |incident| self.explain_if_workloads_ended(incident, search);
+        candidates()
+            .filter(|incident| self.previous_host == Some(&incident.host))
+            .find_map(explain)
+            .or_else(|| candidates().filter_map(explain).find(|explained| self.is_failover_from(explained)))
+    }
+
+    /// Whether this change is a failover from the host of `explained`, although no record shows the workload
+    /// on that host.
+    fn is_failover_from(&self, explained: &ExplainedIncident) -> bool {
+        // The journal of the previous host would show that the workload had left it.
+        let ran_elsewhere = self.all_records.iter().any(|record| Some(record.writer()) == self.previous_host);
+        // A host can leave without having run any workload, so the timing alone proves nothing.
+        if ran_elsewhere || explained.cause == IncidentCause::Left || explained.has_kept_workloads() {
+            return false;
+        }
+        let records =
+            explained.incident.record_indices.iter().filter_map(|index| self.all_records.get(*index));
+        let death = records
+            .filter_map(TypedRecord::<Dead>::from_record)
+            .find(|dead| dead.victim.host == explained.incident.host);
+        death.is_none_or(|death| self.first_record.time_ms - death.timed.time_ms <= FAILOVER_START_MS)
     }
 
     /// Returns a later incident that took down the host which runs the workload, or was chosen to.
@@ -211,16 +239,11 @@ impl<'a> ChangeDetails<'a> {
             incident.host == host
                 && self.all_records.get(incident.start_index).is_some_and(|start| start.time_ms > since_ms)
         };
-        // A host that was lost and is back has kept its workloads.
-        let has_kept_workloads = |explained: &ExplainedIncident| {
-            matches!(explained.cause, IncidentCause::NotFenced | IncidentCause::Lost)
-                && !explained.incident.is_ongoing
-        };
         let mut later_incidents = search
             .host_incidents()
             .filter(is_later_on_host)
             .filter_map(|incident| self.explain_if_workloads_ended(incident, search));
-        later_incidents.find(|explained| !has_kept_workloads(explained))
+        later_incidents.find(|explained| !explained.has_kept_workloads())
     }
 
     /// Explains `incident` if it may have ended the workloads of its host.
