@@ -654,7 +654,7 @@ components:
             no longer asking it, the command is rejected
         reason: { type: string, maxLength: 500, description: One line for the audit log }
         checked: { type: string, maxLength: 500, description: "Only for `confirm`: how you know that the host is off" }
-        even_if_on: { type: boolean, default: false, description: "Only for `confirm`: confirm even if a fence device of the host reports `on`" }
+        even_if_on: { type: boolean, default: false, description: "Only for `confirm`: confirm even if a power device of the host reports `on`" }
         signed: { type: string, description: The output of `palisade order make` }
     Order:
       type: object

@@ -405,7 +405,7 @@ mod tests {
             "witness": { "configured": true, "proven_ms": null, "granting": false, "awaited_ms": 61000 },
             "fence_paths": [{ "device": "bmc-b", "fences": "b", "proven_ms": 12345, "tested_ms": 9_000, "error": "no answer" }],
             "not_armed": ["watchdog: /dev/watchdog0 is missing"],
-            "bears": { "cable_ms": 10_000, "network_ms": null, "words": "A host may be unreachable for 10s before it is fenced" },
+            "bears": { "cable_ms": 10_000, "network_ms": null, "words": "A host may be unreachable for 10s without harm" },
             "journal": { "ok": false, "error": "no space" },
             "alarms": ["workload vm runs nowhere: no host that may run it can", "d is drained"],
             "alarm_codes": [{ "code": "runs_nowhere", "about": { "workload": "vm" } },
@@ -460,7 +460,7 @@ DEVICE  FENCES  LAST WORKED  ERROR
 bmc-b   b       12.3 s ago   no answer (9.0 s ago)
 
 witness: NO ANSWER for 1 min
-A host may be unreachable for 10s before it is fenced
+A host may be unreachable for 10s without harm
 Note: No hardware watchdog is active on a, c and d. If such a host and its fence devices lose power together, its workloads wait until an operator runs `palisade confirm`
 "
         );

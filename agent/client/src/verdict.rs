@@ -252,7 +252,7 @@ impl Problem {
             if let Some(remedy) = &mut self.remedy
                 && !self.planned
             {
-                *remedy += &format!(" (on {hosts})");
+                *remedy += &format!(" (reported by {hosts})");
             }
         } else if self.reported_by.len() > 1 && self.is_about_reporter() && !self.planned {
             let mut hosts = self.reported_by.clone();

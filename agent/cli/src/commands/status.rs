@@ -28,7 +28,7 @@ const EXIT_DOWN: u8 = 2;
 /// Show the state of the cluster, as this host's agent sees it.
 ///
 /// The first line is the verdict: `All is well`, `Planned work`, `Alarm` and its cause, or `DOWN` and what is down. `All is well` means that
-/// every workload answers, and would fail over if its host failed. Look up an alarm by the code in brackets at its end, in
+/// every workload answers, and would fail over if its host failed, where the configuration allows that. Look up an alarm by the code in brackets at its end, in
 /// /usr/share/doc/palisade/manual/reference/alarms.md. The exit status is 0 if the agent answers.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("status", "status --watch", "status --before-reboot b"))]

@@ -86,7 +86,7 @@ pub(crate) fn revoke(hosts: &HostConnections, revocation: &KeyRevocation) -> Res
     if !still_accessible.is_empty() {
         let machine = if revocation.is_host_replaced { "the old machine of " } else { "" };
         print(&format!(
-            "warning: {machine}{} can still log in as root on {}, through a line in root's authorized_keys that Palisade does not recognize as its own. Delete that line by hand\n",
+            "warning: {machine}{} may still be able to log in as root on {}, through a line in root's authorized_keys that Palisade does not recognize as its own. Delete that line by hand\n",
             revocation.host,
             join_with_and(&still_accessible)
         ));

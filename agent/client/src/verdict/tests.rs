@@ -253,7 +253,7 @@ fn identical_alarms_from_several_hosts_are_merged() {
     let remedy = |status: &Status| {
         ClusterVerdict::with_members(status, &[b.clone(), c.clone()]).problems.remove(0).remedy.unwrap()
     };
-    assert_eq!(remedy(&healthy_status()), format!("{} (on b, c)", remedy(&a)));
+    assert_eq!(remedy(&healthy_status()), format!("{} (reported by b, c)", remedy(&a)));
 }
 
 #[test]

@@ -138,7 +138,7 @@ impl Engine {
         }
         let tolerance = self.cluster.outage_tolerance();
         let mut sentences =
-            vec![format!("A host may be unreachable for {} before it is fenced", tolerance.one_host_cut_off)];
+            vec![format!("A host may be unreachable for {} without harm", tolerance.one_host_cut_off)];
         if self.cluster.hosts.iter().all(|host| host.link_addresses.len() > 1) {
             sentences.push("The loss of one link does no harm".to_owned());
         }

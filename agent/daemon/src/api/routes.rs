@@ -296,7 +296,7 @@ async fn read_power_for_peer(
     {
         return Ok(json_response(StatusCode::OK, &reading));
     }
-    Err(ApiError::new(StatusCode::NOT_FOUND, "this host cannot read this kind of fence device".to_owned()))
+    Err(ApiError::new(StatusCode::NOT_FOUND, "this host cannot read that fence device".to_owned()))
 }
 
 async fn read_last_job_run(query: Query, state: &ApiState) -> Result<ApiResponse, ApiError> {

@@ -233,7 +233,7 @@ impl OrderPreview {
                 "Continue only if {name} is off and cannot power on again, for example because its power cords are unplugged."
             ),
             format!(
-                "Its workloads will start on other hosts, unless a fence device reports `on`. If {name} is still running, two hosts will write to the same data and destroy it."
+                "Its workloads will start on other hosts, unless a power device reports `on`. If {name} is still running, two hosts will write to the same data and destroy it."
             ),
             SILENCE_WARNING.to_owned(),
         ];

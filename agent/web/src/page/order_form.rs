@@ -338,7 +338,7 @@ fn input_fields(
             p.hint #checks { "For example: both power cords are unplugged." }
             input #checked name="checked" value=(values.operator_checks) required maxlength=(REASON_CHARS_MAX)
                 autocomplete="off" aria-describedby="checks";
-            label for="even_if_on" { "If a fence device reports that the power is on" }
+            label for="even_if_on" { "If a power device reports that the power is on" }
             p.hint #power { "A PDU outlet stays on even if the host's power cords are unplugged. An override is recorded in the audit log." }
             select #even_if_on name="even_if_on" aria-describedby="power" {
                 option value="false" { "Reject this action" }

@@ -25,7 +25,7 @@ use crate::{agent_socket, hand_back, orders, remote_tasks};
 
 const REASON: &str = "palisade workload remove";
 
-/// Remove a service or container from the cluster, and leave it running on its host.
+/// Remove a service or container from the cluster, and restart it on its host.
 ///
 /// The cluster stops the workload, and removes it from the configuration on every host. Its units and
 /// containers are then started again on the same host, and the units are enabled there. Its virtual IP is

@@ -98,7 +98,7 @@ impl EventKind {
             }
             (BUS, SENSOR_SPECIFIC, 9 | 10) => (Fault, "has had a fatal error"),
             (BUS, SENSOR_SPECIFIC, 7) | (BUS, VENDOR_BUS_WARNING, _) => (Warning, "has had corrected errors"),
-            (BUS, SENSOR_SPECIFIC, 11) => (Warning, "is throttled"),
+            (BUS, SENSOR_SPECIFIC, 11) => (Warning, "is running at a reduced speed"),
             (MEMORY | PROCESSOR, PREDICTIVE, 1) => (Warning, "is predicted to fail"),
             // Dell uses these events for the rate of corrected errors. So even "critical" is only a `Fault`,
             // and not `HostFailing`, which would move workloads away.
