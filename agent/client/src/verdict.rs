@@ -67,6 +67,9 @@ pub struct Problem {
     /// The code under which the manual lists the problem.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<AlarmCode>,
+    /// What would prevent a failover, if the problem is a gap in the coverage.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gap: Option<CoverageGapCause>,
     /// How long the problem has lasted, if that is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "for_ms")]
@@ -188,10 +191,11 @@ impl Problem {
             | ProblemTopic::NamedState(_)
             | ProblemTopic::Other => None,
         };
+        let gap = if let ProblemTopic::CoverageGap(cause, _) = &topic { Some(*cause) } else { None };
         let message = description.into();
         let (cause, advice) = advice::split(&message);
         let remedy = advice.or_else(|| code.and_then(advice::for_alarm).map(str::to_owned));
-        Self { topic, code, remedy, ..Self::alarm(cause) }
+        Self { topic, code, gap, remedy, ..Self::alarm(cause) }
     }
 
     fn with_topic_name(name: impl Into<String>, description: impl Into<String>) -> Self {
@@ -239,11 +243,17 @@ impl Problem {
         (self.planned, std::cmp::Reverse((self.condition, urgency)))
     }
 
-    /// Adds the reporting hosts to the description if `local_host` is not among them, or if several hosts
-    /// report the same unplanned problem about themselves.
+    /// Adds the reporting hosts to the description and the remedy if `local_host` is not among them, and to the
+    /// description if several hosts report the same unplanned problem about themselves.
     fn label_with_reporters(&mut self, local_host: &str) {
         if !self.reported_by.iter().any(|reporter| reporter == local_host) {
-            self.description = format!("{}: {}", self.reported_by.join(", "), self.description);
+            let hosts = self.reported_by.join(", ");
+            self.description = format!("{hosts}: {}", self.description);
+            if let Some(remedy) = &mut self.remedy
+                && !self.planned
+            {
+                *remedy += &format!(" (reported by {hosts})");
+            }
         } else if self.reported_by.len() > 1 && self.is_about_reporter() && !self.planned {
             let mut hosts = self.reported_by.clone();
             hosts.sort();
