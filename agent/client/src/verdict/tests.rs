@@ -561,7 +561,7 @@ fn a_host_that_sends_heartbeats_is_not_reported_as_unreachable() {
     let problem = ClusterVerdict::from_status(&status).problems.remove(0);
     assert_eq!(problem.reason.unwrap(), "a cannot reach c. b is running and waiting to join the cluster");
     assert_eq!(problem.cluster_response.unwrap(), "log may still be running on c");
-    assert!(problem.remedy.unwrap().starts_with("Start c, or"));
+    assert!(problem.remedy.unwrap().starts_with("Check c first."));
 
     // Packets pass only from c to a.
     status.hosts[2].same_configuration = Some(true);

@@ -359,7 +359,7 @@ fn the_alarm_about_the_witness_ends_when_the_witness_is_removed_from_the_configu
     let [b, c] = peers();
     let mut bench = Bench::new(3, WITNESS, &[b, c]);
     bench.run_with_peers(35_000, &[b, c]);
-    assert!(bench.has_alarm("the witness has not answered"));
+    assert!(bench.has_alarm("the witness does not answer"));
     bench.cluster = parse_cluster(&config_text(3, "", &[0]));
     bench.engine.handle_reload(bench.cluster.clone(), Time(bench.now)).unwrap();
     bench.run_with_peers(2_500, &[b, c]);
