@@ -2,7 +2,8 @@
 //! jobs and the web UI.
 
 use std::fs;
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::test_watchdog;
@@ -70,6 +71,7 @@ pub fn run(period_count: usize) -> Result<bool> {
             .then_some(())
             .context("its processes")
     })?;
+    check_programs_not_shared(&processes)?;
     println!("{:<32} {:>8} {:>8} {:>10} {:>14}", "", "KiB", "of files", "% of core", "its programs");
     let mut memory_kib = 0;
     for (((name, pid), first), last) in processes.iter().zip(first).zip(last) {
@@ -93,7 +95,6 @@ pub fn run(period_count: usize) -> Result<bool> {
 /// Returns the name and the process id of each long-running Palisade process on the host whose init process
 /// is `init`.
 fn resident_processes(init: i32) -> Result<Vec<(String, i32)>> {
-    let pid_namespace = |pid: i32| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
     let describe = |pid: i32| {
         let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
         let mut arguments = line.split('\0');
@@ -101,9 +102,37 @@ fn resident_processes(init: i32) -> Result<Vec<(String, i32)>> {
         let is_short_lived = ["run", "read-health"].contains(&verb) || arguments.next() == Some("status");
         (program.starts_with("palisade") && !is_short_lived).then(|| (format!("{program} {verb}"), pid))
     };
-    let all = fs::read_dir("/proc").context("/proc")?.flatten();
-    let all = all.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    Ok(all.filter(|pid| pid_namespace(*pid) == pid_namespace(init)).filter_map(describe).collect())
+    Ok(all_pids()?.filter(|pid| pid_namespace(*pid) == pid_namespace(init)).filter_map(describe).collect())
+}
+
+/// Fails if a process outside the measured host runs one of its executables. The kernel divides a shared page
+/// among the processes that map it, so another lab would make the host look smaller than it is.
+fn check_programs_not_shared(processes: &[(String, i32)]) -> Result<()> {
+    let executable = |pid: i32| {
+        let metadata = fs::metadata(format!("/proc/{pid}/exe")).ok()?;
+        Some((metadata.dev(), metadata.ino()))
+    };
+    for (name, pid) in processes {
+        let program = executable(*pid).context(format!("the executable of {name}"))?;
+        let shares_program =
+            |other: &i32| executable(*other) == Some(program) && pid_namespace(*other) != pid_namespace(*pid);
+        if let Some(other) = all_pids()?.find(shares_program) {
+            return Err(LabError::new(format!(
+                "process {other} runs the same executable as {name}, so the memory figure would be too low. \
+                 Stop the other labs, and measure again"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn all_pids() -> Result<impl Iterator<Item = i32>> {
+    let entries = fs::read_dir("/proc").context("/proc")?.flatten();
+    Ok(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()))
+}
+
+fn pid_namespace(pid: i32) -> Option<PathBuf> {
+    fs::read_link(format!("/proc/{pid}/ns/pid")).ok()
 }
 
 fn read_memory_kib(pid: i32, field: &str) -> Result<u64> {
