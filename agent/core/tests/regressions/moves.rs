@@ -9,7 +9,7 @@ use palisade_config::Cluster;
 use palisade_core::action::{
     OrderRequest, RequestRefusedError, WorkloadAction, WorkloadReport, WorkloadRunState,
 };
-use palisade_core::persisted::StateFileContent;
+use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_proto::message::{HealthClass, Placement};
 use palisade_proto::{Heartbeat, HostId, Incarnation, Time, WorkloadId};
 
@@ -338,4 +338,79 @@ fn the_status_lists_the_workloads_that_would_not_fit_elsewhere() {
         "mail goes to c and web to b, which leaves no room for db"
     );
     assert_eq!(stranded("memory = \"2GiB\"", 2), ["web", "db"]);
+}
+
+fn set_desired_state(bench: &mut Bench, should_run: bool) {
+    let request = OrderRequest::SetDesiredState {
+        workload: WORKLOAD,
+        should_run,
+        reason: "test".to_owned(),
+        ordered_by: "root".to_owned(),
+    };
+    bench.submit(request).unwrap();
+}
+
+/// Returns a cluster in which host a is the last choice for the workload.
+fn cluster_preferring_b() -> Arc<Cluster> {
+    cluster_from_template("", "[[workload]]\nid = 0\nname = \"db\"\nhosts = [\"b\", \"c\", \"a\"]\nCOMMAND")
+}
+
+#[test]
+fn a_service_that_has_crashed_starts_again_on_the_same_host() {
+    let mut bench = coordinator_running(&cluster_preferring_b(), &[WORKLOAD]);
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
+    bench.run_with_peers(500, &peers());
+    assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Start)]);
+}
+
+#[test]
+fn a_stopped_service_starts_on_the_same_host_after_an_agent_restart() {
+    let mut bench = coordinator_running(&cluster_preferring_b(), &[WORKLOAD]);
+    set_desired_state(&mut bench, false);
+    bench.report(WorkloadReport::Stopped);
+    bench.run_with_peers(500, &peers());
+
+    let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
+    let mut bench = Bench::start(cluster_preferring_b(), saved, bench.now);
+    bench.engine.handle_unhealthy_probes(Vec::new(), Time(bench.now));
+    bench.run_with_peers(2_500, &peers());
+    set_desired_state(&mut bench, true);
+    bench.run_with_peers(500, &peers());
+    assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Start)]);
+}
+
+#[test]
+fn a_returning_host_forgets_its_stopped_service_if_it_may_have_missed_a_start() {
+    for (missed_orders, expected) in [(1, vec![WORKLOAD]), (2, vec![])] {
+        let saved = PersistedState {
+            desired_version: 1,
+            stopped_by_operator: vec![WORKLOAD],
+            ran_here_last: vec![WORKLOAD],
+            ..PersistedState::new(0)
+        };
+        let mut bench =
+            Bench::start(cluster_preferring_b(), StateFileContent::Found(Box::new(saved)), START_MS);
+        bench.advance(1_000);
+        bench.run_editing_peers(1_000, |heartbeat| {
+            heartbeat.desired_workloads.version = 1 + missed_orders;
+            heartbeat.desired_workloads.stopped.insert(WORKLOAD);
+        });
+        assert_eq!(bench.saved.ran_here_last, expected);
+    }
+}
+
+#[test]
+fn the_coordinator_places_a_service_on_the_member_that_ran_it_last_unless_that_is_drained() {
+    let ran_on_c = |heartbeat: &mut Heartbeat| {
+        heartbeat.max_wire_version = u8::MAX;
+        if heartbeat.from == incarnation(HOST_C, 1) {
+            heartbeat.placements.push(Placement { workload: WORKLOAD, target: heartbeat.from }).unwrap();
+        }
+    };
+    let mut bench = coordinator_with_peers(&cluster_preferring_b(), &[], busy_on(2));
+    bench.run_editing_peers(300, ran_on_c);
+    assert_eq!(bench.placement_targets(), [incarnation(HOST_C, 1)]);
+    bench.drain_host(HOST_C, true).unwrap();
+    bench.run_editing_peers(300, ran_on_c);
+    assert_eq!(bench.placement_targets(), [incarnation(HOST_B, 1)]);
 }

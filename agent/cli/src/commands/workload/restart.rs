@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Restart a workload, and wait until it passes its health check.
 ///
-/// The cluster chooses the host, as for any start, and the command reports it. If you interrupt the command,
+/// A service starts again on the same host, if that host can take it. If you interrupt the command,
 /// the workload is still started again. For a replicated PostgreSQL database, use `palisade replica restart`,
 /// which also restarts the standbys.
 #[derive(Debug, Args)]
@@ -63,11 +63,11 @@ pub(super) fn run(
 
     let body = OrderBody::new(name, reason);
     let mut warnings = orders::protection_losses(socket, OrderKind::Stop, &body);
-    // If the workload is not on its preferred (home) host, the cluster may start it there after the stop.
+    // If a virtual machine is not on its preferred (home) host, the cluster may start it there after the stop.
     // This does not apply to a replicated workload, which stays on the host of its primary.
-    let away_from_home = home_host::away_workloads(&cluster, &status)
-        .into_iter()
-        .find(|away| away.workload.name == *name && workload.replication.is_none());
+    let away_from_home = home_host::away_workloads(&cluster, &status).into_iter().find(|away| {
+        away.workload.name == *name && away.workload.has_guest() && workload.replication.is_none()
+    });
     if let Some(away) = away_from_home {
         warnings.push(format!(
             "workload {name} runs on {host}, and may start on {}, its preferred host",

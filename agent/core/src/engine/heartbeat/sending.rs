@@ -302,6 +302,7 @@ impl Engine {
             disarm_end: self.quorum.disarm_end(),
             lost_members_not_fenced_by_peers: self.lost_members_not_fenced_by_peers(),
             standby_promises: self.standby_promises(),
+            ran_here_last: self.workloads.ran_here_last().iter().collect(),
         };
         if saved != self.heartbeat_sender.saved_state {
             self.heartbeat_sender.saved_state = saved.clone();

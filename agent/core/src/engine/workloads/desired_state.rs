@@ -86,6 +86,7 @@ impl Engine {
             return;
         }
 
+        self.forget_outdated_previous_host(received.version);
         self.workloads.desired_state = received;
         self.has_unsent_changes = true;
         // The new version may result from an operator's order to start a workload that has failed here.
@@ -105,6 +106,9 @@ impl Engine {
 
     fn record_desired_state(&mut self, ordered_by: String) {
         let stopped = self.workloads.desired_state.stopped.iter().map(|id| self.named_workload(id)).collect();
-        self.record(record::Desired { version: self.workloads.desired_state.version, stopped, ordered_by });
+        let ran_here = self.workloads.ran_here_last.iter();
+        let ran_here_last = ran_here.filter(|id| self.workloads.is_marked_stopped(*id)).collect();
+        let version = self.workloads.desired_state.version;
+        self.record(record::Desired { version, stopped, ordered_by, ran_here_last });
     }
 }

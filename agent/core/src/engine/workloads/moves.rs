@@ -259,13 +259,15 @@ impl Engine {
         self.member_in_view_at(pending_move.destination?)
     }
 
-    /// Returns the field `placements` for this host's heartbeats, which has three kinds of entries:
+    /// Returns the field `placements` for this host's heartbeats, which has four kinds of entries:
     ///
     /// 1. Every host lists itself for the workloads that it has reserved (is *busy* with), but is not
     ///    running. [`palisade_proto::Heartbeat::is_running`] uses these entries to tell reserved workloads
     ///    from running ones.
     /// 2. The coordinator adds the hosts that it has chosen for workloads.
     /// 3. Every other host adds the requested destinations of its moves.
+    /// 4. Every other host also lists itself for the stopped workloads that it ran last. It is not busy with
+    ///    these.
     pub(in crate::engine) fn advertised_placements(&self) -> heapless::Vec<Placement, MAX_PLACEMENTS> {
         let phases = &self.workloads.local_phases;
         let mut placements = Vec::new();
@@ -294,6 +296,7 @@ impl Engine {
                 placements.push(Placement { workload, target });
             }
         }
+        placements.extend(self.previous_host_entries());
         placements.into_iter().take(MAX_PLACEMENTS).collect()
     }
 

@@ -15,8 +15,10 @@
 //! 2. The host that the coordinator has already chosen, so that the choice is stable.
 //! 3. The host that an operator has requested for a move.
 //! 4. The host on which a virtual machine has just ended, because an administrator may be restarting it there.
-//! 5. The best host according to [`PlacementRank`].
-//! 6. As a last resort, a drained or unhealthy host that still accepts the workload.
+//! 5. The host that last ran a service, because the service may have left its data there (see
+//!    `previous_host`).
+//! 6. The best host according to [`PlacementRank`].
+//! 7. As a last resort, a drained or unhealthy host that still accepts the workload.
 //!
 //! Three checks define eligibility, each stricter than the one before:
 //!
@@ -67,6 +69,7 @@ impl Engine {
     /// alarms about workloads that run nowhere.
     pub(in crate::engine) fn run_placement(&mut self) {
         self.track_last_runs();
+        self.track_previous_host();
         if !self.is_coordinator(self.now) {
             self.workloads.placements.clear();
             if self.alarms.has_any() && self.should_clear_coordinator_alarms() {
@@ -139,6 +142,7 @@ impl Engine {
             .or_else(|| current_placement.filter(is_eligible))
             .or_else(|| self.move_destination(workload.id).filter(is_eligible))
             .or_else(|| self.host_with_guest_definition(workload).filter(is_eligible))
+            .or_else(|| self.previous_host(workload).filter(is_eligible))
             .or_else(|| self.best_host(workload, self.quorum.view().iter().copied().filter(is_eligible)));
         match eligible_member {
             Some(member) => Some(HostChoice::Eligible(member)),
