@@ -44,6 +44,7 @@ impl Engine {
     /// removed first. The steps that form a new cluster or admit a new member then use that view.
     fn update_membership(&mut self) {
         self.run_agent_restart();
+        self.run_unverified_workloads();
         self.shrink_electorate();
         self.refresh_view();
         self.run_cold_start();

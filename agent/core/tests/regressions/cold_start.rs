@@ -564,3 +564,41 @@ fn a_cold_start_does_not_power_off_a_host_in_maintenance() {
         }
     }
 }
+
+/// Returns a test bench for a booting host that cannot read the state of workload 0, and cannot kill it.
+/// Workload 1 is stopped.
+fn booting_with_unreadable_workload() -> Bench {
+    let cluster = cluster_with_workloads(2, "", &[0, 1]);
+    let mut bench = Bench::start_unpolled(cluster, StateFileContent::Absent, START_MS);
+    let stopped = WorkloadReport::StateObserved(WorkloadRunState::Stopped);
+    bench.engine.handle_workload_report(WorkloadId(1), stopped, Time(bench.now));
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::Unknown("no answer".to_owned())));
+    bench.report(WorkloadReport::StopFailed("no answer".to_owned()));
+    bench
+}
+
+#[test]
+fn safe_1_a_host_forms_a_cluster_but_stays_busy_with_a_workload_that_it_cannot_kill() {
+    let mut bench = booting_with_unreadable_workload();
+    bench.advance(11_000);
+    assert_eq!(bench.last_heartbeat().busy_workloads, [WorkloadId(0)].into_iter().collect());
+    run_cold_start(&mut bench, 5_000, &[incarnation(HOST_B, 1)], Some(DeviceReading::On));
+    assert!(bench.engine.admitted());
+    assert!(bench.last_heartbeat().busy_workloads.contains(WorkloadId(0)));
+    assert!(!bench.last_heartbeat().is_running(WorkloadId(0)));
+}
+
+#[test]
+fn safe_9_a_host_that_cannot_kill_a_workload_stays_silent_while_it_hears_a_member() {
+    let mut bench = booting_with_unreadable_workload();
+    let mut quorate_heartbeat = bench.heartbeat_from(incarnation(HOST_B, 1), 1, &[]);
+    quorate_heartbeat.quorate = true;
+    quorate_heartbeat.echoes.clear();
+    for seq in 1..=30 {
+        bench.advance(1_000);
+        let mut heartbeat = quorate_heartbeat.clone();
+        heartbeat.seq = seq;
+        bench.receive(heartbeat);
+    }
+    assert!(bench.sent_heartbeats.is_empty());
+}

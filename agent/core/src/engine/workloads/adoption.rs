@@ -207,11 +207,14 @@ impl Engine {
 
     /// Whether some workload has not been polled yet, or has been found and not yet killed.
     ///
-    /// SAFE-9: a joining host sends no heartbeat while this is true. Adopted workloads do not count, because
-    /// the members have to learn that this host is busy with them.
+    /// SAFE-9: a joining host sends no heartbeat while this is true. Adopted and unverified workloads do not
+    /// count, because the members have to learn that this host is busy with them.
     pub(in crate::engine) fn may_have_stray_workloads(&self) -> bool {
+        let is_reported_as_busy = |id: &WorkloadId| {
+            self.workloads.adoptions.contains(*id) || self.workloads.unverified.contains(*id)
+        };
         !self.workloads.not_checked_yet.is_empty()
-            || self.workloads.local_phases.keys().any(|id| !self.workloads.adoptions.contains(*id))
+            || !self.workloads.local_phases.keys().all(is_reported_as_busy)
     }
 
     /// Whether the workload may be running on a host that is still joining, so that no member may start it
