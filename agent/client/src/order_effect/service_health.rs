@@ -26,9 +26,16 @@ impl OrderEffect<'_> {
     ) -> EffectProgress {
         let message = match self.progress(status) {
             EffectProgress::Done(message) => message,
-            other @ (EffectProgress::Failed(_) | EffectProgress::Pending(_) | EffectProgress::Stuck(_)) => {
-                return other;
+            EffectProgress::Failed(reason) => {
+                return EffectProgress::Failed(match self.reason_to_stay(status, fetch_status) {
+                    Some(cause) => format!("{reason}\n{cause}"),
+                    None => reason,
+                });
             }
+            pending @ EffectProgress::Pending(_) => {
+                return self.reason_to_stay(status, fetch_status).map_or(pending, EffectProgress::Stuck);
+            }
+            stuck @ EffectProgress::Stuck(_) => return stuck,
         };
         if matches!(self, Self::OutOfCluster(_)) && !status.quorate {
             // A host in maintenance knows nothing about the workloads that it has handed over, so ask a
@@ -42,6 +49,38 @@ impl OrderEffect<'_> {
             return self.health_progress(message, &member_status, fetch_status);
         }
         self.health_progress(message, status, fetch_status)
+    }
+
+    /// Returns the alarms of the source host, if it runs and keeps all workloads that the order should have
+    /// moved away. Only that host knows of some obstacles, such as a file system that is in use.
+    fn reason_to_stay(
+        &self,
+        status: &Status,
+        fetch_status: impl Fn(&str) -> Option<Status>,
+    ) -> Option<String> {
+        let (host, only_workload) = if let Self::Moved { workload, from_host, .. } = self {
+            (from_host.as_deref()?, Some(*workload))
+        } else if let Self::Drained(host) | Self::OutOfCluster(host) = self {
+            (*host, None)
+        } else {
+            return None;
+        };
+        let source = if host == status.host { status.clone() } else { fetch_status(host)? };
+        let mut reasons = Vec::new();
+        for workload in &source.workloads {
+            let is_affected = only_workload.is_none_or(|name| name == workload.name);
+            if !is_affected || !workload.busy_hosts.contains(&source.host) {
+                continue;
+            }
+            if workload.running_host() != Some(host) {
+                return None;
+            }
+            let alarm = source.active_alarms().find(|alarm| {
+                alarm.code == AlarmCode::WorkloadCannotLeave && alarm.is_about_workload(&workload.name)
+            })?;
+            reasons.push(alarm.message);
+        }
+        if reasons.is_empty() { None } else { Some(reasons.join("\n")) }
     }
 
     /// Checks each workload that the order starts. A successful result begins with `first_line`.

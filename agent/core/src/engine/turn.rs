@@ -84,6 +84,7 @@ impl Engine {
         self.run_admin_orders();
         self.run_power_down();
         self.run_health_evacuation();
+        self.run_blocked_stops();
         self.recover_hung_services();
         self.run_reader_workloads();
         self.run_moves();

@@ -14,7 +14,7 @@ use palisade_proto::message::{HealthClass, Placement};
 use palisade_proto::{Heartbeat, HostId, Incarnation, Time, WorkloadId};
 
 use crate::common::{
-    Bench, HOST_B, HOST_C, START_MS, admitted_state, config_text, incarnation, parse_cluster, peers,
+    Bench, HOST_A, HOST_B, HOST_C, START_MS, admitted_state, config_text, incarnation, parse_cluster, peers,
 };
 
 const WORKLOAD: WorkloadId = WorkloadId(0);
@@ -413,4 +413,53 @@ fn the_coordinator_places_a_service_on_the_member_that_ran_it_last_unless_that_i
     bench.drain_host(HOST_C, true).unwrap();
     bench.run_editing_peers(300, ran_on_c);
     assert_eq!(bench.placement_targets(), [incarnation(HOST_B, 1)]);
+}
+
+/// Reports that a file system has blocked the stop, and returns the actions that follow within a second.
+fn actions_after_blocked_stop(bench: &mut Bench) -> Vec<(WorkloadId, WorkloadAction)> {
+    bench.workload_actions.clear();
+    bench.report(WorkloadReport::StopBlocked("/data is in use by bash (pid 7)".to_owned()));
+    bench.run_with_peers(1_000, &peers());
+    std::mem::take(&mut bench.workload_actions)
+}
+
+#[test]
+fn a_move_that_cannot_unmount_starts_the_workload_again_and_can_be_repeated() {
+    let mut bench = coordinator_running(&unrestricted_cluster(), &[WORKLOAD]);
+    bench.move_to(Some(2)).unwrap();
+    assert_eq!(actions_after_blocked_stop(&mut bench), [(WORKLOAD, WorkloadAction::Start)]);
+    bench.report(WorkloadReport::Started);
+    bench.move_to(Some(2)).unwrap();
+    assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Stop)]);
+}
+
+#[test]
+fn a_drain_that_cannot_unmount_keeps_the_workload_and_tries_again_later() {
+    let mut bench = coordinator_running(&unrestricted_cluster(), &[WORKLOAD]);
+    bench.drain_host(HOST_A, true).unwrap();
+    bench.run_with_peers(500, &peers());
+    assert_eq!(actions_after_blocked_stop(&mut bench), [(WORKLOAD, WorkloadAction::Start)]);
+    bench.report(WorkloadReport::Started);
+    bench.run_with_peers(290_000, &peers());
+    assert!(bench.workload_actions.is_empty() && bench.has_alarm("bash (pid 7)"));
+    bench.run_with_peers(15_000, &peers());
+    assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Stop)]);
+}
+
+#[test]
+fn a_stop_that_cannot_unmount_starts_the_workload_again_only_after_an_order() {
+    let mut bench = coordinator_running(&unrestricted_cluster(), &[WORKLOAD]);
+    set_desired_state(&mut bench, false);
+    assert_eq!(actions_after_blocked_stop(&mut bench), []);
+    assert!(bench.last_heartbeat().busy_workloads.contains(WORKLOAD));
+    set_desired_state(&mut bench, true);
+    bench.run_with_peers(500, &peers());
+    assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Start)]);
+}
+
+#[test]
+fn safe_1_a_workload_that_was_never_claimed_does_not_start_after_a_blocked_stop() {
+    let mut bench = coordinator_with_peers(&unrestricted_cluster(), &[], busy_on(1));
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::PartlyRunning("mounted".to_owned())));
+    assert_eq!(actions_after_blocked_stop(&mut bench), []);
 }

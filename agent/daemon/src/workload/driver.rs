@@ -241,6 +241,15 @@ pub(super) trait PartBackend: Any + Send + Sync {
     async fn kill(&self) -> Result<(), String>;
     /// Reads the current state of the part.
     async fn status(&self) -> ObservedState;
+    /// Whether the part had stopped at the last reading of its state, except that its file system was still
+    /// mounted. Such a part can start again on this host.
+    fn has_only_mounts_left(&self) -> bool {
+        false
+    }
+    /// Names that file system, and the processes that use it.
+    async fn describe_busy_mount(&self) -> Option<String> {
+        None
+    }
     /// Calls `on_exit` whenever the running part may have exited. Once this returns, only regular polling
     /// detects an exit.
     async fn watch_for_exit(&self, _on_exit: &(dyn Fn() + Sync)) {}
@@ -446,6 +455,14 @@ impl PartDriver {
 
     pub(super) async fn status(&self) -> ObservedState {
         self.0.status().await
+    }
+
+    pub(super) fn has_only_mounts_left(&self) -> bool {
+        self.0.has_only_mounts_left()
+    }
+
+    pub(super) async fn describe_busy_mount(&self) -> Option<String> {
+        self.0.describe_busy_mount().await
     }
 
     pub(crate) async fn autostart(&self) -> Autostart {

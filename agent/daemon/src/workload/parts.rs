@@ -164,18 +164,38 @@ impl WorkloadParts {
             find_first_down(&states)
         };
         let parts_to_stop = self.active_parts().get(from..).unwrap_or_default();
-        let hung = limit.map(|stop_limit| HungPart { index: 0, stop_limit });
-        let stopped = stop_in_reverse_with_hung(parts_to_stop, hung).await;
-        // A stop that had to kill a part returns an error, but the part has still stopped.
-        match stopped {
-            Err(error) if error.state_after != ObservedState::Stopped => Err(error),
-            Ok(_) | Err(_) => Ok(from),
+        for (index, part) in parts_to_stop.iter().enumerate().rev() {
+            let hung = if index == 0 { limit.map(|stop_limit| HungPart { index, stop_limit }) } else { None };
+            let stopped = stop_in_reverse_with_hung(std::slice::from_ref(part), hung).await;
+            // The earlier parts may provide the storage of a file system that stays mounted, so they are left
+            // running. The start then continues after them, unless one of them would be started twice.
+            if part.driver.has_only_mounts_left() {
+                let earlier_states =
+                    self.read_states().await.into_iter().take(from + index).collect::<Vec<_>>();
+                let first_down = find_first_down(&earlier_states);
+                if earlier_states.iter().skip(first_down).all(|state| *state == ObservedState::Stopped) {
+                    return Ok(first_down);
+                }
+            }
+            // A stop that had to kill a part returns an error, but the part has still stopped.
+            match stopped {
+                Err(error) if error.state_after != ObservedState::Stopped => return Err(error),
+                Ok(_) | Err(_) => {}
+            }
         }
+        Ok(from)
     }
 
     pub(super) async fn stop(&self) -> Result<ObservedState, TaskError> {
         join_all(self.active_parts().iter().map(|part| part.driver.prepare_stop())).await;
-        self.stop_hung(None).await
+        let result = self.stop_hung(None).await;
+        if let state_after @ ObservedState::StoppedWithLeftovers { .. } = resulting_state(&result)
+            && let Some(part) = self.active_parts().iter().rfind(|part| part.driver.has_only_mounts_left())
+            && let Some(reason) = part.driver.describe_busy_mount().await
+        {
+            return Err(TaskError { reason, state_after: state_after.clone() });
+        }
+        result
     }
 
     /// Stops all parts in reverse order. The `hung` part, if there is one, gets only a short time to stop.
@@ -215,11 +235,16 @@ impl WorkloadParts {
         }
         let first_down = find_first_down(&states);
         let state = combine_states(names.zip(states).collect());
-        let is_partly_running = matches!(state, ObservedState::PartlyRunning { .. });
+        let is_partly_running = matches!(state, ObservedState::PartlyRunning { .. }) || self.has_busy_mount();
         self.note_stopped(state == ObservedState::Stopped);
         self.first_down_index
             .store(if is_partly_running { first_down } else { UNKNOWN_INDEX }, Ordering::Relaxed);
         state
+    }
+
+    /// Whether a part had only its file system left at the last reading of its state.
+    pub(super) fn has_busy_mount(&self) -> bool {
+        self.active_parts().iter().any(|part| part.driver.has_only_mounts_left())
     }
 
     /// Calls `on_exit` whenever a part may have exited.

@@ -19,6 +19,7 @@ use palisade_os::sync::lock;
 
 mod autostart;
 mod external_work;
+mod mount_users;
 mod status;
 
 use autostart::{classify_autostart, describe_generator_start, is_wanted_by_generator};
@@ -74,6 +75,8 @@ struct UnitDetails {
     /// Whether the unit runs only a client of a container engine. A kill would end the client, but not the
     /// container.
     runs_container_client: bool,
+    /// The mounts that are left, if everything else of the unit has stopped.
+    leftover_mounts: Vec<String>,
 }
 
 /// Whether a command runs a container outside the caller's cgroup. With `--cgroups=split`, which Quadlet
@@ -210,6 +213,17 @@ impl PartBackend for UnitDriver {
 
     async fn status(&self) -> ObservedState {
         self.read_state().await
+    }
+
+    fn has_only_mounts_left(&self) -> bool {
+        !lock(&self.last_details).leftover_mounts.is_empty()
+    }
+
+    async fn describe_busy_mount(&self) -> Option<String> {
+        let mount = lock(&self.last_details).leftover_mounts.first()?.clone();
+        let work = async { self.shared.systemd().await?.mount_point(&mount).await };
+        let mount_point = self.on_bus(STATUS_TIMEOUT, work).await.ok()?;
+        Some(mount_users::describe(&self.shared, &self.name, &mount_point).await)
     }
 
     async fn may_be_killed_early(&self) -> bool {

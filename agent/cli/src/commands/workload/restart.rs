@@ -13,6 +13,7 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use palisade_client::order_effect::EFFECT_TIMEOUT;
 use palisade_client::{AGENT_SOCKET, OrderBody, home_host};
 use palisade_config::OrderKind;
+use palisade_core::record::AlarmCode;
 use palisade_os::wait;
 
 use crate::command::{CommandError, CommandResult, print};
@@ -97,16 +98,25 @@ pub(super) fn run(
     // Nothing is printed until the start has been sent, because a write to a closed or blocked terminal could
     // prevent the start.
     let mut has_stopped = false;
+    let mut stop_failure = None;
     wait::until_true(EFFECT_TIMEOUT, POLL_INTERVAL, || {
         has_stopped = agent_socket::status(socket)
             .is_ok_and(|status| OrderEffect::Stopped(name).progress(&status).is_done());
-        has_stopped || matches!(signals.read_signal(), Ok(Some(_)))
+        if !has_stopped {
+            stop_failure = read_stop_failure(socket, host, name);
+        }
+        has_stopped || stop_failure.is_some() || matches!(signals.read_signal(), Ok(Some(_)))
     });
     give_order(OrderKind::Start).map_err(|error| {
         error.with_hint_if(true, &format!("Workload {name} stays stopped until you {start_hint}"))
     })?;
     let _ = interrupt_signals.thread_unblock();
     warn_of_kills(&OrderEffect::Stopped(name), stop_sent_at);
+    if let Some(failure) = stop_failure {
+        return Err(CommandError::failed(format!(
+            "{failure}\npalisade: workload {name} is set to run again. See `palisade status`"
+        )));
+    }
     if !has_stopped {
         return Err(CommandError::failed(format!(
             "workload {name} had not stopped yet, so it may not be restarted. It is set to run again. See `palisade status`"
@@ -114,4 +124,14 @@ pub(super) fn run(
     }
 
     WaitOptions::default().wait_for(OrderEffect::Runs(name)).map(|()| ExitCode::SUCCESS)
+}
+
+/// Returns the alarm of `host` if it has failed to stop the workload. Waiting any longer would only extend
+/// the downtime. A host that does not answer has no alarm to report.
+fn read_stop_failure(socket: &Path, host: &str, workload: &str) -> Option<String> {
+    let status = agent_socket::status_of_host(socket, host).ok()?;
+    let alarm = status
+        .active_alarms()
+        .find(|alarm| alarm.code == AlarmCode::WorkloadNotKilled && alarm.is_about_workload(workload))?;
+    Some(alarm.message.to_owned())
 }

@@ -61,7 +61,7 @@ impl Engine {
     }
 
     /// Returns the evidence that it is safe to start the part again, or `None` if it may not start here.
-    fn broken_part_clearance(&self, id: WorkloadId) -> Option<String> {
+    pub(super) fn broken_part_clearance(&self, id: WorkloadId) -> Option<String> {
         let is_refused = self.exit_state.has_begun()
             || self.refused_workloads().contains(id)
             || self.workloads.is_marked_stopped(id);

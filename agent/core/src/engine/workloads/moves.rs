@@ -75,6 +75,10 @@ impl Engine {
             .collect();
         let group: Vec<&Workload> = std::iter::once(workload).chain(companions.iter().copied()).collect();
         let best_host = self.choose_host_for_group(workload, &group, requested_host)?;
+        // The operator may have freed the file system that has blocked an earlier stop.
+        for moving in &group {
+            self.forget_blocked_stop(moving.id);
+        }
         if let Some(reason) = group.iter().find_map(|moving| self.describe_blocked_handover(moving)) {
             return Err(RequestRefusedError::NoDestination { reason });
         }
@@ -163,6 +167,9 @@ impl Engine {
             || self.health.stuck_workloads().contains(id);
         if !is_kept_here {
             return None;
+        }
+        if let Some(reason) = self.describe_blocked_stop(id) {
+            return Some(reason);
         }
         let reason = self.describe_blocked_start(workload)?;
         if self.outgoing_migration(id).is_some() || self.can_migrate_now(id) { None } else { Some(reason) }

@@ -12,7 +12,7 @@ use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Time, WorkloadId};
 
-use super::WorkloadPhase;
+use super::{BlockedStop, WorkloadPhase};
 use crate::action::{WorkloadReport, WorkloadRunState};
 use crate::engine::Engine;
 use crate::record::{AlarmCode, WorkloadChangeReason, WorkloadState};
@@ -76,6 +76,7 @@ impl Engine {
                 self.apply_stopped(id, detail);
             }
             WorkloadReport::StopFailed(error) => self.apply_stop_failure(id, &error),
+            WorkloadReport::StopBlocked(cause) => self.apply_blocked_stop(id, &cause),
             WorkloadReport::StateObserved(observed) => {
                 let is_arrival = self.apply_guest_arrival(id, &observed);
                 if !is_arrival {
@@ -194,7 +195,7 @@ impl Engine {
     }
 
     /// Escalates a failed stop to a kill, and raises an alarm about a failed kill.
-    fn apply_stop_failure(&mut self, id: WorkloadId, error: &str) {
+    pub(super) fn apply_stop_failure(&mut self, id: WorkloadId, error: &str) {
         let Some(WorkloadPhase::Stopping { is_kill, .. }) = self.workloads.phase(id) else { return };
         if mutant::is_active(Mutant::TreatPartialStopAsStopped) {
             self.apply_ended(id, error);
@@ -206,11 +207,20 @@ impl Engine {
         }
 
         self.workloads.local_phases.insert(id, WorkloadPhase::Stopping { is_kill, has_kill_failed: true });
+        self.raise_not_killed_alarm(id, error);
+    }
+
+    pub(super) fn raise_not_killed_alarm(&mut self, id: WorkloadId, error: &str) {
         let workload = self.named_workload(id);
         let host = self.host_name(self.me.host);
-        let message = format!(
-            "workload {workload} may still be running on {host}, because it cannot be killed: {error}. The agent keeps trying, and no host starts the workload until it has stopped. To let it move, reboot {host}, or run `palisade fence {host}` on another host"
-        );
+        let message = match self.workloads.blocked_stops.get(&id) {
+            Some(BlockedStop { cause, .. }) => format!(
+                "workload {workload} has not stopped completely on {host}: {cause}. No other host starts the workload until that file system is unmounted. End the processes that use it"
+            ),
+            None => format!(
+                "workload {workload} may still be running on {host}, because it cannot be killed: {error}. The agent keeps trying, and no host starts the workload until it has stopped. To let it move, reboot {host}, or run `palisade fence {host}` on another host"
+            ),
+        };
         self.alarms.raise(&mut self.actions, (id, AlarmCode::WorkloadNotKilled), message);
     }
 }

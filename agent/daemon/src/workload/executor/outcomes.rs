@@ -86,6 +86,12 @@ impl WorkloadExecutor {
                 let reason = format!("a part that was removed cannot be stopped: {error}");
                 self.handle_polled_state(id, ObservedState::Unknown { reason }).into_iter().collect()
             }
+            TaskOutcome::Stopped(Err(TaskError {
+                reason,
+                state_after: ObservedState::StoppedWithLeftovers { .. },
+            })) if entry.parts.has_busy_mount() => {
+                vec![ExecutorReport::Workload(id, WorkloadReport::StopBlocked(reason))]
+            }
             TaskOutcome::Stopped(result) => {
                 let migrated = self.migrated_away_report(id);
                 migrated.into_iter().chain([ExecutorReport::Workload(id, stop_report(result))]).collect()
@@ -185,13 +191,20 @@ impl WorkloadExecutor {
     }
 
     fn handle_polled_state(&mut self, id: WorkloadId, state: ObservedState) -> Option<ExecutorReport> {
+        // If only the file system of a workload that ran here is left, the engine decides what happens. It can
+        // restart the service even if that file system is in use.
+        let can_restart_in_place = self.entries.get(&id).is_some_and(|entry| {
+            entry.parts.has_busy_mount() && (entry.is_stop_unconfirmed || !entry.exit_watcher.is_empty())
+        });
         let run_state = match state {
             ObservedState::Running => WorkloadRunState::Running,
             ObservedState::Paused => WorkloadRunState::Paused,
             ObservedState::Stopped if self.guest_readings.is_first_reading_pending(id) => return None,
             ObservedState::Stopped => WorkloadRunState::Stopped,
             ObservedState::PartlyRunning { description } => WorkloadRunState::PartlyRunning(description),
-            ObservedState::StoppedWithLeftovers { description } if self.service_checks.is_suspended(id) => {
+            ObservedState::StoppedWithLeftovers { description }
+                if can_restart_in_place || self.service_checks.is_suspended(id) =>
+            {
                 WorkloadRunState::PartlyRunning(description)
             }
             // The workload is reported as stopped only after its leftovers have been cleaned up.

@@ -36,7 +36,10 @@ impl UnitDriver {
     pub(super) async fn read_state(&self) -> ObservedState {
         let view = match self.on_bus(STATUS_TIMEOUT, self.query_systemd()).await {
             Ok(view) => view,
-            Err(reason) => return ObservedState::Unknown { reason },
+            Err(reason) => {
+                lock(&self.last_details).leftover_mounts.clear();
+                return ObservedState::Unknown { reason };
+            }
         };
         let is_active = view.active_state == ActiveState::Active;
 
@@ -60,6 +63,7 @@ impl UnitDriver {
             is_active_without_processes,
             has_stop_command: view.has_stop_command,
             runs_container_client: view.runs_container_client,
+            leftover_mounts: Vec::new(),
         };
 
         if view.is_between_restarts {
@@ -77,9 +81,9 @@ impl UnitDriver {
         }
         self.set_external_work_marker(false);
         if !view.active_mounts.is_empty() {
-            return ObservedState::StoppedWithLeftovers {
-                description: format!("{} is still mounted", view.active_mounts.join(", ")),
-            };
+            let description = format!("{} is still mounted", view.active_mounts.join(", "));
+            lock(&self.last_details).leftover_mounts = view.active_mounts;
+            return ObservedState::StoppedWithLeftovers { description };
         }
         ObservedState::Stopped
     }

@@ -1,0 +1,116 @@
+//! Starts a workload again on this host if its file system cannot be unmounted.
+//!
+//! Another process, such as an administrator's shell, can keep a file system mounted after the workload's
+//! service has stopped. The agent never kills that process (SAFE-14), and no other host may start the workload
+//! while the file system is mounted here (SAFE-1). So unless the workload is meant to stay stopped, this host
+//! abandons the move, and starts the workload again under the claim that it still holds.
+
+use palisade_proto::message::HealthClass;
+use palisade_proto::{Duration, Time, WorkloadId};
+use serde::{Deserialize, Serialize};
+
+use super::WorkloadPhase;
+use crate::engine::Engine;
+use crate::record::{self, AlarmCode, WorkloadState};
+
+/// How long this host keeps the workload before a drain tries to move it again. Each attempt interrupts the
+/// service.
+const RETRY_DELAY: Duration = Duration::secs(300);
+
+/// A graceful stop that has left a file system mounted.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct BlockedStop {
+    /// The driver's description of the mount, and of the processes that use it.
+    pub(super) cause: String,
+    retry_at: Time,
+}
+
+impl Engine {
+    /// Handles a stop that has ended the workload's service, but has left its file system mounted.
+    pub(super) fn apply_blocked_stop(&mut self, id: WorkloadId, cause: &str) {
+        // SAFE-1: only a graceful stop shows that this host holds a cleared claim. The agent also kills
+        // workloads that it has never claimed.
+        if !matches!(self.workloads.phase(id), Some(WorkloadPhase::Stopping { is_kill: false, .. })) {
+            self.apply_stop_failure(id, cause);
+            return;
+        }
+        // Unless the workload starts again first, the next poll escalates the stop to a kill.
+        let phase = WorkloadPhase::Stopping { is_kill: false, has_kill_failed: true };
+        self.workloads.local_phases.insert(id, phase);
+        self.workloads.moves.remove(&id);
+        let blocked_stop = BlockedStop { cause: cause.to_owned(), retry_at: self.now.after(RETRY_DELAY) };
+        self.workloads.blocked_stops.insert(id, blocked_stop);
+        self.has_unsent_changes = true;
+
+        let detail = format!("the workload cannot leave this host: {cause}");
+        self.workloads.note_failure_time(id, self.now);
+        self.workloads.last_failures.insert(id, detail.clone());
+        self.record_workload_state(id, WorkloadState::Stopping, detail, None);
+        if self.workloads.is_marked_stopped(id) {
+            self.raise_not_killed_alarm(id, cause);
+        }
+    }
+
+    /// Starts the workloads whose stop was blocked, and forgets the blocked stops that no longer matter.
+    pub(in crate::engine) fn run_blocked_stops(&mut self) {
+        for (id, BlockedStop { retry_at, .. }) in self.workloads.blocked_stops.clone() {
+            match self.workloads.phase(id) {
+                Some(WorkloadPhase::Stopping { has_kill_failed: true, .. }) => {
+                    self.restart_after_blocked_stop(id)
+                }
+                Some(WorkloadPhase::Running) if self.now < retry_at => {}
+                Some(
+                    WorkloadPhase::Stopping { .. }
+                    | WorkloadPhase::PartRestartPending(_)
+                    | WorkloadPhase::Starting,
+                ) => {}
+                Some(
+                    WorkloadPhase::Running
+                    | WorkloadPhase::NotCheckedYet
+                    | WorkloadPhase::Claimed(_)
+                    | WorkloadPhase::AwaitingJournal(..),
+                )
+                | None => {
+                    self.forget_blocked_stop(id);
+                }
+            }
+        }
+    }
+
+    pub(super) fn forget_blocked_stop(&mut self, id: WorkloadId) {
+        if self.workloads.blocked_stops.remove(&id).is_some() {
+            self.alarms.clear(&mut self.actions, (id, AlarmCode::WorkloadCannotLeave));
+        }
+    }
+
+    fn restart_after_blocked_stop(&mut self, id: WorkloadId) {
+        if self.quorum.has_killed_workloads() {
+            return;
+        }
+        let Some(description) = self.describe_blocked_stop(id) else { return };
+        let Some(safety_evidence) = self.broken_part_clearance(id) else { return };
+        if let Some(blocked_stop) = self.workloads.blocked_stops.get_mut(&id) {
+            blocked_stop.retry_at = self.now.after(RETRY_DELAY);
+        }
+        self.alarms.raise(&mut self.actions, (id, AlarmCode::WorkloadCannotLeave), description);
+        // SAFE-5: the workload starts when this intent has reached the disk.
+        let workload = self.named_workload(id);
+        let ticket = self.record_intent(record::StartIntended { workload, safety_evidence });
+        self.workloads.local_phases.insert(id, WorkloadPhase::PartRestartPending(ticket));
+        self.has_unsent_changes = true;
+    }
+
+    /// Returns the reason why this host keeps a workload whose stop was blocked. A host with a failed probe
+    /// does not keep it, so that the probe's remedy still applies.
+    pub(super) fn describe_blocked_stop(&self, id: WorkloadId) -> Option<String> {
+        let BlockedStop { cause, .. } = self.workloads.blocked_stops.get(&id)?;
+        if self.own_health() == HealthClass::Failed {
+            return None;
+        }
+        let host = self.host_name(self.me.host);
+        let workload = self.named_workload(id);
+        Some(format!(
+            "{host} could not release {workload}: {cause}. When the file system is no longer in use, run `palisade workload move {workload}`"
+        ))
+    }
+}
