@@ -11,6 +11,7 @@
 mod compose;
 mod docker;
 mod engine;
+mod images;
 mod inspection;
 mod original_settings;
 mod podman;
@@ -42,8 +43,9 @@ use super::driver::{
 use super::helper_program::{HelperKind, HelperProgram};
 use super::parts::join_all;
 use super::unit::UnitDriver;
-use super::{Autostart, DriverOwner, ObservedState, STATUS_TIMEOUT, WorkloadOptions};
+use super::{Autostart, CanStart, DriverOwner, ObservedState, STATUS_TIMEOUT, WorkloadOptions};
 use engine::{ContainerClient, ContainerEngineError};
+use images::ImageCheck;
 use inspection::Container;
 
 /// How long an engine may take to notice that the process of a container has ended.
@@ -87,6 +89,8 @@ struct ContainerDriver {
     container_set: ContainerSet,
     engine: Box<dyn ContainerClient>,
     compose: HelperProgram,
+    /// Runs the programs of [`images`], which must not interfere with a start.
+    checker: HelperProgram,
     start_timeout: Duration,
     /// The configured stop timeout. If `None`, each container's own timeout applies.
     stop_timeout: Option<Duration>,
@@ -111,6 +115,7 @@ struct ContainerCache {
     compose_may_be_running: bool,
     /// The systemd units that were last found to start these containers.
     wrapping_units: BTreeSet<String>,
+    image_check: ImageCheck,
 }
 
 impl PartSettings for part::Podman {
@@ -251,8 +256,16 @@ impl PartBackend for ContainerDriver {
             ContainerSet::Project(compose) if self.shared.is_file_missing(compose.file.clone()).await => {
                 Autostart::NotInstalled { missing: compose.file.display().to_string() }
             }
-            ContainerSet::Single(..) | ContainerSet::Project(_) => Autostart::Off,
+            ContainerSet::Project(compose) => {
+                self.check_images(compose).await;
+                Autostart::Off
+            }
+            ContainerSet::Single(..) => Autostart::Off,
         }
+    }
+
+    fn can_start(&self) -> CanStart {
+        self.cache().image_check.result.clone()
     }
 }
 
@@ -280,6 +293,7 @@ impl ContainerDriver {
         Self {
             engine,
             compose: helper_program("compose"),
+            checker: helper_program("check"),
             start_timeout: STATUS_TIMEOUT,
             stop_timeout: None,
             services_file: run_file("services"),

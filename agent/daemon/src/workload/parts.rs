@@ -284,8 +284,9 @@ impl WorkloadParts {
         let mut autostart = Autostart::Off;
         let mut can_start_all = CanStart::Yes;
         for part in &self.parts {
+            let part_autostart = part.driver.autostart().await;
             let mut can_start = part.driver.can_start();
-            match part.driver.autostart().await {
+            match part_autostart {
                 Autostart::Off => {}
                 Autostart::StartBlocked { reason } => can_start = CanStart::No(reason),
                 Autostart::NotInstalled { missing } => {

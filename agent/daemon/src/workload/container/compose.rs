@@ -56,6 +56,15 @@ pub fn compose_command(
     project: Option<&str>,
     arguments: &[&str],
 ) -> Vec<String> {
+    let mut command = environment_prefix(engine, file);
+    command.extend(base_arguments(engine, file, project));
+    command.extend(arguments.iter().map(|argument| (*argument).to_owned()));
+    command
+}
+
+/// Returns the beginning of a command line, which runs a program with a fixed environment in the directory
+/// of `file`.
+pub(super) fn environment_prefix(engine: ContainerEngine, file: &Path) -> Vec<String> {
     let directory = file.parent().unwrap_or(file).display();
     let mut command = vec![
         "/usr/bin/env".to_owned(),
@@ -69,8 +78,6 @@ pub fn compose_command(
         // Root's current Docker context may point to another host.
         command.push(format!("DOCKER_HOST=unix://{SOCKET}"));
     }
-    command.extend(base_arguments(engine, file, project));
-    command.extend(arguments.iter().map(|argument| (*argument).to_owned()));
     command
 }
 

@@ -178,6 +178,6 @@ fn required_services<'a>(configured_services: &str, containers: &'a [Container])
 }
 
 /// Returns the last line of `output`, which is where Compose prints the cause of a failure.
-fn last_line(output: &str) -> &str {
+pub(super) fn last_line(output: &str) -> &str {
     output.trim_end().lines().last().unwrap_or_default().trim()
 }
