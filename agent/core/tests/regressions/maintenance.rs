@@ -13,10 +13,11 @@ use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use palisade_proto::message::{AdminOrders, HostMaintenance, MemberPresence};
 use palisade_proto::wire::UNMANAGED_VERSION;
-use palisade_proto::{Duration, HostId, IncarnationSet, Time, WorkloadId};
+use palisade_proto::{Duration, Heartbeat, HostId, IncarnationSet, Time, WorkloadId};
 
 use crate::admin_orders::{HOUR, running_coordinator};
 use crate::common::{Bench, HOST_A, HOST_B, HOST_C, START_MS, incarnation, peers, test_cluster};
+use crate::world::World;
 
 impl Bench {
     pub(crate) fn set_maintenance(
@@ -129,6 +130,7 @@ fn an_agent_in_maintenance_exits_on_a_stop_or_a_restart() {
     for restarts in [false, true] {
         let mut bench = running_coordinator(|_| ());
         bench.set_maintenance(HOST_A, Some(HOUR)).unwrap();
+        bench.settle_admin_orders();
         bench.report(WorkloadReport::Stopped);
         bench.run_with_edited_peers(1_000, &peers(), |_| ());
         assert!(bench.exits().is_empty());
@@ -311,4 +313,51 @@ fn maintenance_needs_a_remaining_host_and_agents_that_support_it() {
     assert_eq!(bench.set_maintenance(HOST_B, Some(HOUR)), Err(RequestRefusedError::NotQuorate));
     assert!(bench.set_maintenance(HOST_B, None).unwrap().contains("b is no longer in maintenance"));
     assert!(bench.set_maintenance(HOST_B, None).unwrap().contains("b is not in maintenance"));
+}
+
+/// A tool runs `palisade maintenance on` on all hosts in parallel, so each host accepts its order before it
+/// has heard of the others.
+#[test]
+fn one_member_stays_if_all_hosts_enter_maintenance_at_once() {
+    for host_count in [2, 3, 5] {
+        let mut world = World::settled(host_count, 2);
+        for host in 0..host_count {
+            let request = OrderRequest::SetMaintenance {
+                host: HostId::new(host).unwrap(),
+                duration: Some(HOUR),
+                reason: "new firmware".to_owned(),
+                ordered_by: "root".to_owned(),
+            };
+            world.submit(host, request);
+        }
+        world.run(10_000);
+        assert_eq!([world.runs_on(0), world.runs_on(1)], [Some(HOST_A); 2], "{host_count} hosts");
+        let status = world.status(HOST_A);
+        assert!(status.quorate);
+        let in_maintenance: Vec<&str> = status
+            .hosts
+            .iter()
+            .filter(|host| host.maintenance_remaining_ms.is_some())
+            .map(|host| host.name.as_str())
+            .collect();
+        assert_eq!(in_maintenance, ["b", "c", "d", "e"][..usize::from(host_count) - 1]);
+        assert_eq!(status.view, ["a"]);
+    }
+}
+
+/// Host c is unreachable and cannot be fenced, so it still counts as a voter.
+#[test]
+fn a_maintenance_never_costs_the_quorum() {
+    let mut bench = running_coordinator(|_| ());
+    bench.run_with_edited_peers(3_000, &peers()[..1], |_| ());
+    let refusal = bench.set_maintenance(HOST_B, Some(HOUR)).unwrap_err();
+    assert!(refusal.to_string().contains("would lose quorum"), "{refusal}");
+
+    // Host b has accepted an order for a just before c was lost.
+    let order = |heartbeat: &mut Heartbeat| heartbeat.admin_orders = maintenance_orders(HOST_A, HOUR);
+    bench.run_with_edited_peers(1_000, &peers()[..1], order);
+    assert!(!bench.engine.is_leaving());
+    bench.confirm_off(HOST_C).unwrap();
+    bench.run_with_edited_peers(1_000, &peers()[..1], order);
+    assert!(bench.engine.is_leaving());
 }

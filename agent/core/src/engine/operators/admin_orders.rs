@@ -237,6 +237,12 @@ impl Engine {
                 "{name} cannot go into maintenance: {obstacle}"
             )));
         }
+        if self.would_maintenance_cost_quorum(host) {
+            let name = self.host_name(host);
+            return Err(RequestRefusedError::Rejected(format!(
+                "{name} cannot go into maintenance, because the other hosts would lose quorum. Run `palisade status` to see which host is unreachable. Bring that host back, or confirm that it is off"
+            )));
+        }
 
         self.operator_state.admin_state.maintenance_until.insert(host, self.now.after(duration));
         self.commit_admin_change(format!("operator {operator}"));
@@ -250,6 +256,23 @@ impl Engine {
         Ok(format!(
             "{effect}. The host is not fenced or powered on until you run `palisade maintenance off {name}`. After {duration}, an alarm reminds you to end the maintenance"
         ))
+    }
+
+    /// Whether the remaining hosts would have too few votes once `host`, and the members that are already in
+    /// maintenance, have left. An unreachable member cannot leave, so it still counts towards the threshold.
+    fn would_maintenance_cost_quorum(&self, host: HostId) -> bool {
+        let view = self.quorum.view();
+        let is_leaving = |member: &Incarnation| {
+            view.contains(member) && (member.host == host || self.is_in_maintenance(member.host))
+        };
+        if !view.iter().any(|member| member.host == host) {
+            return false;
+        }
+        let voters = self.electorate.living_voters().filter(|voter| !is_leaving(voter));
+        let threshold = self.cluster.votes_needed(voters.map(|voter| voter.host));
+        let has_witness =
+            self.cluster.witness.is_some() && self.witness_status(self.now).can_vote(self.timing().lease);
+        view.iter().filter(|member| !is_leaving(member)).count() < threshold.min_votes(has_witness)
     }
 
     /// Ends the maintenance of `host`.
@@ -374,12 +397,47 @@ impl Engine {
     pub(in crate::engine) fn run_admin_orders(&mut self) {
         self.run_disarm_order();
         self.run_unmanaged();
+        self.keep_one_member_out_of_maintenance();
         self.update_drain_and_maintenance_alarms();
 
         // A host that is leaving shuts a virtual machine down if its live migration fails. So the virtual
         // machines are migrated first, and the host leaves only afterwards.
-        if self.is_in_maintenance(self.me.host) && !self.has_guests_to_migrate() {
+        if self.is_in_maintenance(self.me.host)
+            && !self.has_guests_to_migrate()
+            && (!self.is_admitted() || self.can_cluster_spare_local_host())
+        {
             self.leave_for_maintenance();
+        }
+    }
+
+    /// Whether this member may leave for its maintenance. The order was checked when it was given, but other
+    /// hosts may have failed or entered maintenance since.
+    fn can_cluster_spare_local_host(&self) -> bool {
+        self.is_maintenance_known_to_remaining_member() && !self.would_maintenance_cost_quorum(self.me.host)
+    }
+
+    /// Whether a member that is not in maintenance has adopted the maintenance of this host. That member then
+    /// refuses to be the last one to leave, even if operators give their orders on several hosts at once.
+    fn is_maintenance_known_to_remaining_member(&self) -> bool {
+        self.heard_peers().map(|peer| &peer.heartbeat).any(|heartbeat| {
+            let lists = |host| heartbeat.admin_orders.maintenance.iter().any(|entry| entry.host == host);
+            heartbeat.presence == MemberPresence::Admitted
+                && lists(self.me.host)
+                && !lists(heartbeat.from.host)
+        })
+    }
+
+    /// Ends the maintenance of the member with the lowest id if all members are in maintenance. That happens
+    /// when concurrent orders are merged, or when the last other member dies.
+    fn keep_one_member_out_of_maintenance(&mut self) {
+        let members = || self.electorate.living_voters().map(|member| member.host);
+        if self.is_admitted()
+            && members().all(|host| self.is_in_maintenance(host))
+            && members().min() == Some(self.me.host)
+            && !self.exit_state.has_begun()
+        {
+            self.operator_state.admin_state.maintenance_until.remove(&self.me.host);
+            self.commit_admin_change("the agent (the last member cannot go into maintenance)".to_owned());
         }
     }
 
