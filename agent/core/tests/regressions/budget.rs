@@ -439,3 +439,29 @@ fn a_host_that_survives_its_fence_is_not_quarantined() {
     run_with_joining_host(&mut bench, b, incarnation(HOST_C, 2), 15_000);
     assert!(bench.engine.voters().contains(&incarnation(HOST_C, 2)));
 }
+
+/// A host that has just booted learns of earlier fences from its peers.
+#[test]
+fn fences_from_before_the_boot_count_towards_a_quarantine() {
+    let [b, c] = peers();
+    for (window, is_quarantined) in [("1h", true), ("10min", false)] {
+        let config = format!("[fencing]\nquarantine_after = 2\nquarantine_window = \"{window}\"\n");
+        let mut bench = Bench::new(3, &config, &[b, c]);
+        bench.run_with_peers(2_500, &[b, c]);
+        let before_boot_secs = u32::try_from(bench.now / 1000).unwrap() + 60;
+        for (victim, age_secs) in [(c, before_boot_secs), (incarnation(HOST_C, 2), 0)] {
+            bench.advance(50);
+            let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq() + 1, &[b]);
+            heartbeat.electorate = [bench.me(), b, victim].into_iter().collect();
+            bench.receive(heartbeat);
+            bench.advance(50);
+            let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq() + 1, &[b]);
+            heartbeat.dead = [victim].into_iter().collect();
+            heartbeat.fenced = heartbeat.dead.clone();
+            heartbeat.fenced_secs_ago = [age_secs].into_iter().collect();
+            bench.receive(heartbeat);
+        }
+        bench.run_with_peers(500, &[b]);
+        assert_eq!(bench.saved.quarantined == [c.host], is_quarantined, "{window}");
+    }
+}
