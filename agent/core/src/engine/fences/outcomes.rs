@@ -118,7 +118,7 @@ impl Engine {
         if !self.may_have_powered_off(victim) {
             let name = self.host_name(host);
             let message = format!(
-                "{name} stays off, because it was already off before the fence, and a technician may be working on it. When no one is working on {name}, run `palisade unfence {name}`"
+                "{name} stays off, because it was already off before the fence, and a technician may be working on it. When no one is working on {name}, switch it on. If its fence device works, run `palisade unfence {name}` to do that"
             );
             let explanation = format!(
                 "the host was already off before the fence, and a technician may be working on it; to power the host on, run `palisade unfence {name}`"
