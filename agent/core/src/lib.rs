@@ -13,6 +13,7 @@ pub mod engine;
 pub mod guest;
 pub mod health;
 pub mod input;
+pub mod host_removal;
 pub mod owed_power_on;
 pub mod persisted;
 pub mod record;

@@ -13,6 +13,7 @@ use palisade_proto::{HostId, Time, WorkloadId};
 
 use crate::engine::Engine;
 use crate::engine::workloads::{WorkloadPhase, has_workload_changed};
+use crate::host_removal::check_removed_hosts;
 use crate::persisted::{check_member_changes, describe_change_while_running};
 use crate::record;
 use palisade_config::{Cluster, Workload};
@@ -52,6 +53,17 @@ impl Engine {
             && self.heard_peers().any(|accepted| accepted.heartbeat.config_digest == digest)
     }
 
+    /// Whether `file` lacks a host of the configuration in use, and a peer already runs with it.
+    ///
+    /// This happens if the host was removed by hand while this agent was stopped. The agent has then started
+    /// with its previous configuration, and has to reload the file before it can join.
+    #[must_use]
+    pub fn has_missed_host_removal(&self, file: &Cluster) -> bool {
+        !self.is_admitted()
+            && self.cluster.hosts.iter().any(|host| file.host(host.id).is_none())
+            && self.is_used_by_peer(file)
+    }
+
     /// Whether no cluster is running, and a host that is waiting to form one uses the configuration `other`
     /// instead of ours. Hosts with different configurations never form a cluster, so one of them has to
     /// switch.
@@ -72,6 +84,9 @@ impl Engine {
         new.check_reload_from(&old)?;
         self.check_local_host_remains(&new)?;
         check_member_changes(&old, &new, |host| self.is_host_living_voter(host))?;
+        if !self.is_admitted() && !self.is_used_by_peer(&new) {
+            check_removed_hosts(&old, &new, |host| self.is_reported_out_of_cluster(host.id))?;
+        }
         self.check_workload_changes(&old, &new)?;
         // This check comes last, because it also changes the engine if it succeeds.
         self.apply_site_change(&new)?;
@@ -92,6 +107,22 @@ impl Engine {
         self.report_unsafe_settings();
         self.has_unsent_changes = true;
         Ok(())
+    }
+
+    fn is_used_by_peer(&self, cluster: &Cluster) -> bool {
+        let digest = cluster.digest();
+        self.heard_peers().any(|accepted| accepted.heartbeat.config_digest == digest)
+    }
+
+    /// Whether `host` itself, or a member of a running cluster, reports that `host` is not a member.
+    fn is_reported_out_of_cluster(&self, host: HostId) -> bool {
+        self.heard_peers().map(|accepted| &accepted.heartbeat).any(|heartbeat| match heartbeat.presence {
+            MemberPresence::Joining | MemberPresence::Left => heartbeat.from.host == host,
+            MemberPresence::Admitted | MemberPresence::AgentRestarting => !heartbeat
+                .electorate
+                .iter()
+                .any(|voter| voter.host == host && !heartbeat.dead.contains(voter)),
+        })
     }
 
     /// Rejects a configuration that removes this host, or changes its machine id.

@@ -57,6 +57,7 @@ mod quorum;
 mod readings;
 mod readmission;
 mod reload;
+mod removed_hosts;
 mod replay;
 mod replica_status;
 mod replica_takeover;

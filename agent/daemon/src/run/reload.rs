@@ -28,7 +28,8 @@ pub(super) enum ReloadCause {
     OperatorRequest,
     /// Another host uses a different configuration, so the agent rereads its file without being asked. This
     /// lets a change to `[watchdog]` spread to all hosts. The file is applied only if it matches the other
-    /// host's configuration, and if `[watchdog]` is the only section that has changed.
+    /// host's configuration, and if `[watchdog]` is the only section that has changed, or this host has
+    /// missed the removal of another one.
     PeerConfigDiffers,
     /// An operator has requested a reload while one for `PeerConfigDiffers` was in progress, as happens
     /// during `palisade push`. The running reload may have read the file before the operator changed it, so
@@ -78,15 +79,17 @@ impl Agent {
 
     /// Applies the configuration that the I/O thread has read, and reports the outcome.
     pub(super) fn finish_reload(&mut self, setup: Result<Box<AgentSetup>, String>, now: Time) {
-        let is_watchdog_change_used_by_peer =
-            setup.as_ref().is_ok_and(|setup| self.engine.is_watchdog_change_under_way(&setup.cluster));
+        let should_follow_peer = setup.as_ref().is_ok_and(|setup| {
+            self.engine.is_watchdog_change_under_way(&setup.cluster)
+                || self.engine.has_missed_host_removal(&setup.cluster)
+        });
         let cause = self.reload_cause.take();
         let unpushed_text = match &self.untried_edit {
             Some(edit) if cause == Some(ReloadCause::UnpushedEdit) => Some(edit.file_text.clone()),
             Some(_) | None => None,
         };
         let setup = match cause {
-            Some(ReloadCause::PeerConfigDiffers) if !is_watchdog_change_used_by_peer => {
+            Some(ReloadCause::PeerConfigDiffers) if !should_follow_peer => {
                 systemd::notify_ready("configuration read");
                 return;
             }
