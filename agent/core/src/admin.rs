@@ -33,26 +33,82 @@ const DRIFT_TOLERANCE_DIVISOR: u64 = 64;
 /// The settings are restored from `/run` after the agent restarts, and from the journal (the audit log) after
 /// a reboot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredAdminState", into = "StoredAdminState")]
 pub struct AdminState {
     /// Increases with each change.
     pub version: u64,
     /// The drained hosts, as a bitmask with one bit for each host id.
-    #[serde(rename = "drained")]
     pub drained_host_mask: u32,
-    /// The time until which fencing is disarmed. If `is_disarm_time_unknown` is set, this is only the latest
-    /// time at which a disarm from before this host's boot can end.
-    pub disarmed_until: Option<Time>,
-    /// Whether fencing may be disarmed without this host knowing it, for example because this host has
-    /// rebooted. Fencing counts as armed until a peer reports a remaining time.
-    #[serde(rename = "disarm_unknown")]
-    pub is_disarm_time_unknown: bool,
+    /// Whether automatic fencing is disarmed.
+    pub disarm: DisarmState,
     /// The hosts in maintenance, each with the planned end of its maintenance.
-    #[serde(rename = "maintenance")]
     pub maintenance_until: BTreeMap<HostId, Time>,
     /// The unmanaged workloads, each with the time at which it is planned to be managed again.
-    #[serde(default)]
-    #[serde(rename = "unmanaged")]
     pub unmanaged_until: BTreeMap<WorkloadId, Time>,
+}
+
+/// Whether an operator has suspended automatic fencing, as far as this host knows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DisarmState {
+    /// Fencing is armed.
+    #[default]
+    Armed,
+    /// Fencing is disarmed until this time.
+    DisarmedUntil(Time),
+    /// Fencing may be disarmed without this host knowing it, for example because this host has rebooted.
+    /// Fencing counts as armed until a peer reports a remaining time.
+    Unknown {
+        /// The latest time at which a disarm from before this host's boot can end, if there was one.
+        latest_end: Option<Time>,
+    },
+}
+
+/// The form of [`AdminState`] in the state file and in recordings.
+#[derive(Serialize, Deserialize)]
+#[serde(rename = "AdminState")]
+struct StoredAdminState {
+    version: u64,
+    drained: u32,
+    disarmed_until: Option<Time>,
+    disarm_unknown: bool,
+    maintenance: BTreeMap<HostId, Time>,
+    #[serde(default)]
+    unmanaged: BTreeMap<WorkloadId, Time>,
+}
+
+impl From<StoredAdminState> for AdminState {
+    fn from(stored: StoredAdminState) -> Self {
+        let disarm = if stored.disarm_unknown {
+            DisarmState::Unknown { latest_end: stored.disarmed_until }
+        } else {
+            stored.disarmed_until.map_or(DisarmState::Armed, DisarmState::DisarmedUntil)
+        };
+        Self {
+            version: stored.version,
+            drained_host_mask: stored.drained,
+            disarm,
+            maintenance_until: stored.maintenance,
+            unmanaged_until: stored.unmanaged,
+        }
+    }
+}
+
+impl From<AdminState> for StoredAdminState {
+    fn from(state: AdminState) -> Self {
+        let (disarmed_until, disarm_unknown) = match state.disarm {
+            DisarmState::Armed => (None, false),
+            DisarmState::DisarmedUntil(end) => (Some(end), false),
+            DisarmState::Unknown { latest_end } => (latest_end, true),
+        };
+        Self {
+            version: state.version,
+            drained: state.drained_host_mask,
+            disarmed_until,
+            disarm_unknown,
+            maintenance: state.maintenance_until,
+            unmanaged: state.unmanaged_until,
+        }
+    }
 }
 
 impl AdminState {
@@ -64,10 +120,10 @@ impl AdminState {
     #[must_use]
     pub fn from_record(event: &Event, cluster: &Cluster, now: Time) -> Option<Self> {
         let Event::AdminChange(change) = event else { return None };
-        let mut state = Self { version: change.version, is_disarm_time_unknown: true, ..Self::default() };
-        if change.disarmed_remaining_ms > 0 {
-            state.disarmed_until = Some(now.after(Duration(change.disarmed_remaining_ms)));
-        }
+        let remaining = Duration(change.disarmed_remaining_ms);
+        let latest_end = if remaining.0 > 0 { Some(now.after(remaining)) } else { None };
+        let disarm = DisarmState::Unknown { latest_end };
+        let mut state = Self { version: change.version, disarm, ..Self::default() };
         for host in change.drained.iter().filter_map(|name| cluster.host_named(name)) {
             state.drained_host_mask |= host_bit(host.id);
         }
@@ -99,13 +155,19 @@ impl AdminState {
     /// Returns the time until which fencing is known to be disarmed.
     #[must_use]
     pub fn known_disarm_end(&self) -> Option<Time> {
-        if self.is_disarm_time_unknown { None } else { self.disarmed_until }
+        match self.disarm {
+            DisarmState::DisarmedUntil(end) => Some(end),
+            DisarmState::Armed | DisarmState::Unknown { .. } => None,
+        }
     }
 
     /// Returns the latest time at which a disarm from before this host's boot can end, unless a peer has
     /// reported the real time.
     pub(crate) fn possible_disarm_end(&self) -> Option<Time> {
-        if self.is_disarm_time_unknown { self.disarmed_until } else { None }
+        match self.disarm {
+            DisarmState::Unknown { latest_end } => latest_end,
+            DisarmState::Armed | DisarmState::DisarmedUntil(_) => None,
+        }
     }
 
     /// Returns how much longer fencing is disarmed, or zero if it is armed.
@@ -138,7 +200,12 @@ impl AdminState {
     pub(crate) fn merge(&mut self, peer: &AdminOrders, peer_wire_version: u8, now: Time) -> bool {
         let peer_disarm_time = peer.disarmed_for.min(MAX_DISARM_DURATION);
         let is_peer_disarmed = peer_disarm_time.0 > 0;
-        let peer_disarmed_until = if is_peer_disarmed { Some(now.after(peer_disarm_time)) } else { None };
+        let peer_disarm = if is_peer_disarmed {
+            DisarmState::DisarmedUntil(now.after(peer_disarm_time))
+        } else {
+            // The peer may report "armed" only because it has rebooted and forgotten the remaining time.
+            DisarmState::Unknown { latest_end: None }
+        };
         // An older agent cannot send the hosts in maintenance or the unmanaged workloads, so the empty lists
         // in its heartbeat must not clear ours.
         let peer_maintenance = if peer_wire_version < MAINTENANCE_VERSION {
@@ -155,9 +222,7 @@ impl AdminState {
         if peer.version > self.version {
             self.version = peer.version;
             self.drained_host_mask = peer.drained_hosts_mask;
-            self.disarmed_until = peer_disarmed_until;
-            // The peer may report "armed" only because it has rebooted and forgotten the remaining time.
-            self.is_disarm_time_unknown = !is_peer_disarmed;
+            self.disarm = peer_disarm;
             self.maintenance_until = peer_maintenance;
             self.unmanaged_until = peer_unmanaged;
             return true;
@@ -167,9 +232,8 @@ impl AdminState {
         }
 
         // From here on, both hosts have the same version.
-        if self.is_disarm_time_unknown && is_peer_disarmed {
-            self.disarmed_until = peer_disarmed_until;
-            self.is_disarm_time_unknown = false;
+        if matches!(self.disarm, DisarmState::Unknown { .. }) && is_peer_disarmed {
+            self.disarm = peer_disarm;
             return true;
         }
 
@@ -184,7 +248,7 @@ impl AdminState {
             self.version = self.version.saturating_add(1);
             self.drained_host_mask |= peer.drained_hosts_mask;
             if is_peer_disarmed_longer {
-                self.disarmed_until = peer_disarmed_until;
+                self.disarm = peer_disarm;
             }
             add_missing_deadlines(&mut self.maintenance_until, peer_maintenance);
             add_missing_deadlines(&mut self.unmanaged_until, peer_unmanaged);

@@ -9,7 +9,7 @@ use palisade_core::action::{
     EngineAction, OrderRequest, ReceivedRemoteOrder, RequestRefusedError, WorkloadAction, WorkloadReport,
     WorkloadRunState,
 };
-use palisade_core::admin::AdminState;
+use palisade_core::admin::{AdminState, DisarmState};
 use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_core::record::Event;
 use palisade_proto::message::AdminOrders;
@@ -230,7 +230,7 @@ fn orders_with_a_higher_version_are_adopted_and_passed_on() {
 fn a_rebooted_host_learns_the_remaining_disarm_time_from_a_peer() {
     let restore_from_journal = |saved: &mut PersistedState| {
         saved.admin_state.version = 3;
-        saved.admin_state.is_disarm_time_unknown = true;
+        saved.admin_state.disarm = DisarmState::Unknown { latest_end: None };
     };
     let mut bench = running_coordinator(restore_from_journal);
     assert_eq!(bench.last_heartbeat().admin_orders.disarmed_for, Duration(0));
@@ -374,7 +374,11 @@ fn the_orders_are_restored_from_the_journal_after_a_reboot() {
     let admin_state =
         AdminState::from_record(events.next_back().unwrap(), &bench.cluster, Time(5_000)).unwrap();
     assert_eq!(
-        (admin_state.version, admin_state.drained_host_mask, admin_state.is_disarm_time_unknown),
+        (
+            admin_state.version,
+            admin_state.drained_host_mask,
+            matches!(admin_state.disarm, DisarmState::Unknown { .. })
+        ),
         (2, 4, true)
     );
     assert_eq!(

@@ -154,7 +154,7 @@ impl Agent {
             write_kernel_log(&format!("{event}{}", reset_warning.unwrap_or_default()));
         }
         if matches!(event, Event::AdminChange { .. } | Event::Started { .. }) {
-            let is_disarmed = self.engine.admin_state().disarmed_until.is_some();
+            let is_disarmed = self.engine.admin_state().known_disarm_end().is_some();
             let message =
                 ExecutorMessage::SetUnmanaged { unmanaged: self.engine.unmanaged_workloads(), is_disarmed };
             if self.io_senders.workloads.try_send(message).is_err() {

@@ -19,7 +19,7 @@ use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Time, mutant};
 
 use super::AlarmedHosts;
 use crate::action::RequestRefusedError;
-use crate::admin::{MAX_DISARM_DURATION, MAX_MAINTENANCE_DURATION, host_bit};
+use crate::admin::{DisarmState, MAX_DISARM_DURATION, MAX_MAINTENANCE_DURATION, host_bit};
 use crate::engine::Engine;
 use crate::engine::alarms::AlarmScope;
 use crate::record::{self, AlarmCode, MaintenanceEntry, UnmanagedEntry};
@@ -192,9 +192,11 @@ impl Engine {
         }
 
         let should_arm = duration.0 == 0;
-        self.operator_state.admin_state.disarmed_until =
-            if should_arm { None } else { Some(self.now.after(duration)) };
-        self.operator_state.admin_state.is_disarm_time_unknown = false;
+        self.operator_state.admin_state.disarm = if should_arm {
+            DisarmState::Armed
+        } else {
+            DisarmState::DisarmedUntil(self.now.after(duration))
+        };
         self.commit_admin_change(format!("operator {operator}"));
         if should_arm {
             return Ok("fencing is armed: unreachable hosts are fenced automatically".to_owned());
@@ -332,8 +334,9 @@ impl Engine {
     pub(super) fn commit_admin_change(&mut self, ordered_by: String) {
         let state = &mut self.operator_state.admin_state;
         state.version = state.version.saturating_add(1);
-        state.disarmed_until = state.known_disarm_end();
-        state.is_disarm_time_unknown = false;
+        if matches!(state.disarm, DisarmState::Unknown { .. }) {
+            state.disarm = DisarmState::Armed;
+        }
         self.has_unsent_changes = true;
         self.record_admin_orders(ordered_by);
     }
@@ -445,7 +448,7 @@ impl Engine {
     fn run_disarm_order(&mut self) {
         // A disarm from before the boot matters only in a cold start. Members learn of one from their peers.
         if self.is_admitted() && self.admin_state().possible_disarm_end().is_some() {
-            self.operator_state.admin_state.disarmed_until = None;
+            self.operator_state.admin_state.disarm = DisarmState::Unknown { latest_end: None };
             self.record_admin_orders("the agent (no member knows that fencing is still disarmed)".to_owned());
         }
 
@@ -453,8 +456,7 @@ impl Engine {
             if self.now < until {
                 self.wake_at(until);
             } else {
-                self.operator_state.admin_state.disarmed_until = None;
-                self.operator_state.admin_state.is_disarm_time_unknown = false;
+                self.operator_state.admin_state.disarm = DisarmState::Armed;
                 self.has_unsent_changes = true;
                 self.record_admin_orders(
                     "the agent (the time for which fencing was disarmed is over)".to_owned(),

@@ -126,7 +126,7 @@ impl Engine {
 
     fn update_disarm_end(&mut self) {
         self.quorum.disarm_end = if self.has_acknowledged_disarm() {
-            self.operator_state.admin_state().disarmed_until
+            self.operator_state.admin_state().known_disarm_end()
         } else {
             // An operator may have armed fencing before the planned end.
             self.quorum.disarm_end.map(|end| end.min(self.now))
