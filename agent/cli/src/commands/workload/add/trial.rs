@@ -1,7 +1,7 @@
 //! The optional failover test (trial) at the end of `palisade workload add`.
 //!
-//! The new workload is moved to each of its hosts in turn. If it fails on any host, the previous
-//! configuration is restored, and the services return to their previous states.
+//! The new workload is moved to each of its hosts in turn. If it fails on any host, it is removed from
+//! the configuration again, and the services return to their previous states.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use super::super::{failover_trial, remove};
 use super::Options;
 use super::plan::WorkloadAddPlan;
 use crate::command::{CommandError, print};
-use crate::config_change::push_without_asking;
+use crate::config_change::{edit_config_with_diff, load_config_to_push, push_without_asking};
 use crate::hosts::{HostConnections, TargetHost, from_cluster, require_all_ok};
 use crate::order_effect::{OrderEffect, WaitOptions};
 use crate::service_hand_back::ServiceStates;
@@ -100,19 +100,22 @@ impl<'a> FailoverTrial<'a> {
 
     /// Removes the workload again, and restores the previous states of the services.
     ///
-    /// The services are restored only after every host has the previous configuration. Otherwise a service
+    /// The services are restored only after every host has dropped the workload. Otherwise a service
     /// could run twice: once on its own, and once under the cluster.
     fn undo(&self, plan: &WorkloadAddPlan, previous_config: &ConfigWithText) -> Result<(), CommandError> {
         let name = self.name;
         let still_managed_hint = format!(
             "The cluster still manages {name}. To hand it back, run `palisade workload remove {name}` when all hosts are reachable"
         );
+        let config = self
+            .config_without_workload(plan, previous_config)
+            .map_err(|error| error.with_hint_if(true, &still_managed_hint))?;
         // Connect again, because a host may have been lost during the trial.
-        let hosts = from_cluster(previous_config.cluster())
+        let hosts = from_cluster(config.cluster())
             .and_then(HostConnections::connect_all)
             .map_err(|error| error.with_hint_if(true, &still_managed_hint))?;
         if let Err(error) =
-            remove::stop(name, REASON).and_then(|()| push_without_asking(&hosts, previous_config, REASON))
+            remove::stop(name, REASON).and_then(|()| push_without_asking(&hosts, &config, REASON))
         {
             let restarted = orders::give(OrderKind::Start, name, REASON, true);
             let start_hint = format!("To start it, run `palisade workload start {name}`");
@@ -134,5 +137,21 @@ impl<'a> FailoverTrial<'a> {
             }
         }
         first_error.map_or(Ok(()), Err)
+    }
+
+    /// Returns the configuration that undoes the addition, but keeps all changes that other commands have
+    /// pushed during the trial.
+    fn config_without_workload(
+        &self,
+        plan: &WorkloadAddPlan,
+        previous_config: &ConfigWithText,
+    ) -> Result<ConfigWithText, CommandError> {
+        let current_config = load_config_to_push()?;
+        if current_config.text() == plan.new_config.text() {
+            return Ok(previous_config.clone());
+        }
+        let (config, _) = edit_config_with_diff(&current_config, |edit| edit.remove_workload(self.name))
+            .map_err(CommandError::failed)?;
+        Ok(config)
     }
 }
