@@ -10,6 +10,7 @@
 //!    rolled back.
 
 mod base;
+mod lock;
 pub(crate) mod outdated_hosts;
 mod push;
 
@@ -17,6 +18,7 @@ use palisade_agent::run::active_config;
 use palisade_config::{ConfigEditor, ConfigError, ConfigWithText};
 
 pub(crate) use self::base::ConfigBase;
+pub(crate) use self::lock::{PushLock, is_locked_locally};
 pub(crate) use self::push::{
     ConfirmPush, StagingReports, bundle_files, distribute, missing_key_message, push, push_with_files,
     push_without_asking,

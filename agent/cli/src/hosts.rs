@@ -36,7 +36,7 @@ use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::sync;
 
 use crate::command::{CommandError, print};
-use crate::config_change::ConfigBase;
+use crate::config_change::{ConfigBase, PushLock};
 use crate::remote_tasks::RemoteTask;
 use crate::terminal;
 
@@ -72,6 +72,7 @@ pub(crate) struct HostConnections {
     logins: Mutex<BTreeMap<String, SshLogin>>,
     /// The local `cluster.toml` on which a push over these connections is based.
     config_base: ConfigBase,
+    push_lock: PushLock,
 }
 
 /// What a command will use the connections for.
@@ -152,6 +153,7 @@ impl HostConnections {
             socket_dir,
             logins: Mutex::default(),
             config_base: ConfigBase::read(),
+            push_lock: PushLock::default(),
         };
 
         let mut errors = Vec::new();
@@ -230,6 +232,17 @@ impl HostConnections {
 
     pub(crate) fn config_base(&self) -> &ConfigBase {
         &self.config_base
+    }
+
+    pub(crate) fn push_lock(&self) -> &PushLock {
+        &self.push_lock
+    }
+
+    /// Keeps other commands from changing the configuration until the end of this command's next push. Fails
+    /// if one of them has changed it already. Call this before a step that a failed push would not undo.
+    pub(crate) fn lock_config(&self) -> Result<(), CommandError> {
+        self.push_lock.acquire(self)?;
+        self.config_base.check_unchanged()
     }
 
     pub(crate) fn all(&self) -> &[TargetHost] {

@@ -94,6 +94,11 @@ pub(crate) fn act_on_staged(action: StagedFileAction, files: &[BundledFile<'_>])
     if matches!(action, StagedFileAction::Install) { task.with_input(file_bundle::pack(files)) } else { task }
 }
 
+/// Asks whether a command on the host is installing a configuration.
+pub(crate) fn is_pushing() -> RemoteTask<bool> {
+    RemoteTask::new(&["pushing"])
+}
+
 /// Keeps the replaced configuration as `cluster.toml.previous`. The result says whether there was one.
 pub(crate) fn keep_previous_config() -> RemoteTask<bool> {
     RemoteTask::new(&["keep"])

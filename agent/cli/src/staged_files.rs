@@ -75,6 +75,21 @@ pub(crate) fn restage(files: &[BundledFile<'_>], config: &Path) -> Result<(), Co
     write_staged(files, config).map(drop)
 }
 
+/// Fails unless all of `files` were installed. Another push may have changed the staged files at the last
+/// moment, because staging does not need the push lock.
+pub(crate) fn check_installed(files: &[BundledFile<'_>], config: &Path) -> Result<(), CommandError> {
+    for file in files {
+        let installed = fs::read(file.path).map_err(|error| io_error(file.path.display(), &error))?;
+        if choose_action(file, Some(Zeroizing::new(installed).as_slice()), config) == FileAction::Install {
+            return Err(CommandError::failed(format!(
+                "another push or an edit has changed {} meanwhile",
+                file.path.display()
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Stores each of `files` that has to be created or replaced under its temporary name.
 fn write_staged<'a>(files: &[BundledFile<'a>], config: &Path) -> Result<StagedFiles<'a>, CommandError> {
     let mut notes = Vec::new();

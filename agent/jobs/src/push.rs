@@ -27,7 +27,8 @@ use crate::with_path;
 /// Only root can enter the parent of this folder.
 const STEPS_FOLDER: &str = "/run/palisade/jobs/push";
 /// The steps of `palisade remote` that a push needs.
-const ALLOWED_STEPS: [&str; 8] = ["look", "stage", "take", "reload", "keep", "finish", "back", "clear"];
+const ALLOWED_STEPS: [&str; 9] =
+    ["look", "stage", "pushing", "take", "reload", "keep", "finish", "back", "clear"];
 /// SAFE-12: the input of one step and the number of files of all steps are bounded.
 const MAX_INPUT_BYTES: u64 = 4 << 20;
 const MAX_FILES: usize = 24;

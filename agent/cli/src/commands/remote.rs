@@ -20,7 +20,7 @@ use zeroize::Zeroizing;
 
 use crate::agent_socket::reload;
 use crate::command::{CommandError, CommandResult, io_error, print};
-use crate::config_change::outdated_hosts;
+use crate::config_change::{is_locked_locally, outdated_hosts};
 use crate::config_files::{CONFIG_PATH, load_config};
 use crate::file_bundle::{self, BundledFile};
 use crate::host_facts::{BmcFacts, HostFacts};
@@ -52,6 +52,8 @@ enum Step {
     },
     /// Read the cluster's new configuration and key files from standard input, store them beside the present ones, and check them.
     Stage,
+    /// Print whether a command on this host is installing a configuration.
+    Pushing,
     /// Replace each of these files with its new version, which is read again from standard input.
     Take { paths: Vec<PathBuf> },
     /// Replace each of these files with its previous version.
@@ -97,13 +99,14 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     match &options.step {
         Step::Look { units } => print_json(&collect_host_facts(units)?)?,
         Step::Stage => print_json(&stage_received_files()?)?,
+        Step::Pushing => print_json(&is_locked_locally()?)?,
         Step::Take { paths } => {
             let bundle = read_input()?;
             // Earlier releases send no input.
-            if !bundle.is_empty() {
-                staged_files::restage(&unpack_files(&bundle)?, Path::new(CONFIG_PATH))?;
-            }
+            let files = if bundle.is_empty() { Vec::new() } else { unpack_files(&bundle)? };
+            staged_files::restage(&files, Path::new(CONFIG_PATH))?;
             for_each_staged_file(paths, StagedFile::commit)?;
+            staged_files::check_installed(&files, Path::new(CONFIG_PATH))?;
         }
         Step::Back { paths } => for_each_staged_file(paths, StagedFile::roll_back)?,
         Step::Clear { paths } => {

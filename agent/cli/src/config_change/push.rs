@@ -93,8 +93,10 @@ pub(crate) fn push_with_files(
         &bundle_files(&files, &text),
         reason,
         &hosts_with_local_edits(hosts.all(), &host_facts, active_config().as_ref().map(ConfigWithText::text)),
-        &|reports| confirm(reports).and_then(|()| base.check_unchanged()),
-    )?;
+        &|reports| confirm(reports).and_then(|()| hosts.lock_config()),
+    );
+    hosts.push_lock().release();
+    let reloaded = reloaded?;
     base.advance_to(&text);
     let absent: Vec<String> = hosts.absent_hosts().iter().map(|(name, _)| name.clone()).collect();
     print(&push_summary(&reloaded, &absent));
@@ -225,8 +227,7 @@ pub(crate) fn distribute<'a>(
     }
 
     let mut errors = Vec::new();
-    let installed = hosts.ask_all(&act_on_staged(StagedFileAction::Install, files));
-    if let Err(failure) = installed.and_then(|_| check_not_overwritten(hosts, files)) {
+    if let Err(failure) = hosts.ask_all(&act_on_staged(StagedFileAction::Install, files)) {
         errors.push(failure.message);
     }
 
@@ -272,20 +273,6 @@ pub(crate) fn distribute<'a>(
     let failed_hosts = results.filter(|(_, result)| result.is_err()).map(|(host, _)| host.name.as_str());
     errors.push(rollback_summary(failed_hosts));
     Err(combine_errors(&errors))
-}
-
-/// Fails if a host no longer has the configuration in `files`, because two pushes have run at the same time.
-fn check_not_overwritten(hosts: &HostConnections, files: &[BundledFile<'_>]) -> Result<(), CommandError> {
-    let text = files.last().map(|config| String::from_utf8_lossy(config.content)).unwrap_or_default();
-    let text = text.trim_start_matches('\u{feff}');
-    let mut errors = Vec::new();
-    for (host, facts) in hosts.all().iter().zip(gather(hosts, [])?) {
-        if facts.configuration.as_deref() != Some(text) {
-            errors
-                .push(format!("{}: another push or an edit has changed {CONFIG_PATH} meanwhile", host.name));
-        }
-    }
-    if errors.is_empty() { Ok(()) } else { Err(combine_errors(&errors)) }
 }
 
 /// Prints the hosts' notes about the staged files, and merges the findings that the operator must confirm.

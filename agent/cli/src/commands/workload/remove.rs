@@ -61,6 +61,7 @@ pub(super) fn run(options: &Options) -> CommandResult {
     print(&format!("cluster.toml changes on every host:\n{config_diff}"));
     print(&describe_consequences(workload, standalone_host.map(|host| host.name.as_str())));
     require_confirmation(options.yes)?;
+    hosts.lock_config()?;
 
     let last_host = runs_on.clone().or_else(|| last_running_host(name));
     if let Some(host) = standalone_host {
