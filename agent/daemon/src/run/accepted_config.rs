@@ -3,7 +3,10 @@
 //! If a cluster member's agent does not come back after a restart, the other hosts power that member off. A
 //! bad edit of the configuration file must not cause that, so a restarted agent falls back to the
 //! configuration that it was using. After a reboot or a clean stop, the agent uses the file if it is valid,
-//! and otherwise a copy of the last accepted configuration from the disk.
+//! and otherwise a copy of the last accepted configuration from the disk. A boot also ignores an
+//! [isolating edit](isolating_edit).
+
+pub(super) mod isolating_edit;
 
 use std::path::Path;
 
@@ -67,9 +70,9 @@ impl AcceptedConfig {
     pub(super) fn load_setup(&self, path: &Path) -> Result<StartupConfig, String> {
         let active = self.load();
         let file_error = match (AgentSetup::load(path), &active) {
-            (Ok(setup), None) => return Ok(StartupConfig { setup, file_error: None }),
+            (Ok(setup), None) => return Ok(isolating_edit::choose_after_boot_or_stop(setup, path)),
             (Ok(setup), Some(previous)) => match check_transition(&setup.cluster, previous.cluster()) {
-                Ok(()) => return Ok(StartupConfig { setup, file_error: None }),
+                Ok(()) => return Ok(isolating_edit::choose_after_restart(setup, previous, path)),
                 Err(reason) => format!("{}: {reason}", path.display()),
             },
             (Err(error), _) => error,

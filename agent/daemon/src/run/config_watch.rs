@@ -1,8 +1,8 @@
 //! Warns of a bad edit to `cluster.toml`, and saves the accepted configuration as a fallback for the next
 //! boot.
 //!
-//! Both jobs need the disk, so they run as tasks on the I/O thread. The watcher only raises an alarm, and
-//! never loads a changed file by itself.
+//! Both jobs need the disk, so they run as tasks on the I/O thread. The watcher never loads a changed file
+//! by itself.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,6 +14,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::AgentSetup;
+use super::accepted_config::isolating_edit;
 
 /// The interval between reads of the file. An alarm is raised only if two consecutive reads give the same
 /// error, because an editor or `palisade push` may be in the middle of replacing the file.
@@ -172,6 +173,9 @@ fn read_and_check(path: &Path, baseline: &Baseline, previous: Option<FileCheck>)
     {
         return previous;
     }
+    if let Ok(text) = &text {
+        isolating_edit::update_mark(&baseline.in_use, text);
+    }
     let alarm = match &text {
         Ok(text) => alarm_for_text(path, text, baseline),
         Err(_) if accepted::is_missing(path) => Some(missing_file_alarm(path)),
@@ -184,9 +188,11 @@ fn alarm_for_text(path: &Path, text: &str, baseline: &Baseline) -> Option<String
     if text == baseline.in_use.text() {
         return None;
     }
+    let is_unpushed = baseline.unpushed_text.as_deref() == Some(text)
+        || (baseline.is_fallback && accepted::is_marked_unpushed(text));
     match check_as_reload(path, text, baseline) {
         Err(error) => Some(invalid_file_alarm(&error)),
-        Ok(()) if baseline.unpushed_text.as_deref() == Some(text) => Some(format!(
+        Ok(()) if is_unpushed => Some(format!(
             "still using the previous configuration, because {} has an edit that the other hosts do not have. To apply the edit, run `palisade push`",
             path.display()
         )),

@@ -1,8 +1,8 @@
 //! Keeps a copy of the last configuration that this host accepted. The copy is used if `cluster.toml` is
 //! invalid, so that a typo does not keep the cluster down after the next boot.
 //!
-//! The copy never replaces a valid file or a missing one. It contains no secrets (SAFE-6), because a
-//! configuration only refers to the files that hold them.
+//! The copy never replaces a missing file, and replaces a valid one only if the agent has rejected it. It
+//! contains no secrets (SAFE-6), because a configuration only refers to the files that hold them.
 
 use std::io;
 use std::path::Path;
@@ -18,6 +18,8 @@ pub const ACCEPTED_CONFIG_PATH: &str = "/var/lib/palisade/last-accepted.toml";
 /// Holds the text of a `cluster.toml` that the agent has rejected since the last boot. Only the agent can
 /// tell whether the secrets that a configuration refers to are usable, so other programs learn it from here.
 const REJECTED_CONFIG_PATH: &str = "/run/palisade/rejected.toml";
+/// Holds the text of a `cluster.toml` that must not take effect at the next boot.
+const UNPUSHED_CONFIG_PATH: &str = "/var/lib/palisade/unpushed.toml";
 
 /// A configuration that a program can work with.
 #[derive(Debug)]
@@ -105,7 +107,38 @@ pub fn save(text: &str) -> io::Result<()> {
 /// # Errors
 /// An I/O error, without the path.
 pub fn delete() -> io::Result<()> {
-    let path = Path::new(ACCEPTED_CONFIG_PATH);
+    delete_durably(Path::new(ACCEPTED_CONFIG_PATH))?;
+    clear_unpushed()
+}
+
+/// Records on disk that the `cluster.toml` whose content is `text` must not take effect at the next boot.
+///
+/// # Errors
+/// An I/O error, without the path.
+pub fn mark_unpushed(text: &str) -> io::Result<()> {
+    file::replace(
+        Path::new(UNPUSHED_CONFIG_PATH),
+        text.as_bytes(),
+        FileAccess::Private,
+        Durability::PowerFailure,
+    )
+}
+
+/// Whether [`mark_unpushed`] has recorded `text`. An unreadable record counts as none.
+#[must_use]
+pub fn is_marked_unpushed(text: &str) -> bool {
+    read_text(Path::new(UNPUSHED_CONFIG_PATH)).is_ok_and(|marked| marked == text)
+}
+
+/// Undoes [`mark_unpushed`].
+///
+/// # Errors
+/// An I/O error, without the path.
+pub fn clear_unpushed() -> io::Result<()> {
+    delete_durably(Path::new(UNPUSHED_CONFIG_PATH))
+}
+
+fn delete_durably(path: &Path) -> io::Result<()> {
     if !path.try_exists()? {
         return Ok(());
     }
