@@ -20,6 +20,7 @@ mod libraries;
 mod lineage;
 mod monitor;
 mod old_replica;
+mod orphan_copy;
 mod primary;
 mod problems;
 mod promotion;
@@ -48,6 +49,7 @@ mod wal_positions;
 mod wal_retention;
 mod write_probe;
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use monitor::ServerMonitor;
@@ -181,6 +183,10 @@ impl PostgresKeeper {
 impl ReplicaStore for PostgresReplica {
     fn user(&self) -> Option<&'static str> {
         Some("postgres")
+    }
+
+    fn clean_up_previous_keeper(&mut self, _socket: &Path) -> Result<(), String> {
+        orphan_copy::kill_all(&self.server.data_folder)
     }
 
     fn accepts_writes(&self) -> Result<bool, String> {
