@@ -34,6 +34,10 @@ pub(crate) struct ReplicaFile {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "keep_as")]
     pub(crate) set_aside_name: Option<String>,
+    /// The sync set of a usable replica whose rebuild has begun, but has not changed the data yet. If that
+    /// rebuild is interrupted, the replica becomes usable again with this sync set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) sync_set_before_rebuild: Option<SyncSet>,
 }
 
 /// Allows deleting the replica file by its reserved name, even if its content is damaged.
@@ -53,6 +57,7 @@ impl ReplicaFile {
             has_complete_files: state == ReplicaState::Usable,
             sync_set,
             set_aside_name: None,
+            sync_set_before_rebuild: None,
         }
     }
 
@@ -68,6 +73,22 @@ impl ReplicaFile {
             set_aside_name: Some("discarded".to_owned()),
             ..Self::new(host, ReplicaState::Partial, SyncSet::default())
         }
+    }
+
+    /// Returns the file that replaces this one when a rebuild begins.
+    pub(crate) fn during_rebuild(&self) -> Self {
+        let mut partial = Self::new(self.host, ReplicaState::Partial, SyncSet::default());
+        // Without a stored sync set, the agent would mistake the old replica for the result of the rebuild.
+        if self.state == ReplicaState::Usable && self.sync_set != SyncSet::default() {
+            partial.sync_set_before_rebuild = Some(self.sync_set.clone());
+        }
+        partial
+    }
+
+    /// Returns the file from before the rebuild, if the replica was usable then and has not been changed.
+    pub(crate) fn before_rebuild(&self) -> Option<Self> {
+        let sync_set = self.sync_set_before_rebuild.clone()?;
+        Some(Self::new(self.host, ReplicaState::Usable, sync_set))
     }
 
     /// Reads the file in `folder`, regardless of which host wrote it. Returns `None` if it is missing or

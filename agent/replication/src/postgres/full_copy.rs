@@ -21,15 +21,16 @@ use palisade_os::time::unix_now;
 use palisade_postgres::files::{
     GeneratedFiles, KEEP_OLD_DATA_MARKER, MIXED_DATA_MARKER, OLD_DATA_KEPT_MARKER,
 };
-use palisade_postgres::has_user_data;
+use palisade_postgres::{DataFolders, has_user_data};
 
-use super::old_replica::{self, OldReplica, STAGING_FOLDER};
-use super::reinitialise::{OldDataPolicy, RebuildOutcome};
+use super::old_replica::{self, OldReplica, STAGING_FOLDER, WAL};
+use super::reinitialise::{OldDataPolicy, RebuildOutcome, write_partial_file};
 use super::remote::RemoteServer;
 use super::server::LocalServer;
 use super::tablespaces::Tablespaces;
 use super::write_probe::MIN_FREE_BYTES;
 use crate::files::{free_bytes, sync_folder, with_path, write_if_changed};
+use crate::replica_file::ReplicaFile;
 
 /// The size in bytes and the location of each of the primary's tablespaces, by OID. The location is empty for
 /// the tablespaces in the data directory.
@@ -107,8 +108,27 @@ pub(super) fn has_mixed_files(server: &LocalServer) -> bool {
     server.config_folder.join(MIXED_DATA_MARKER).exists()
 }
 
+/// Records that the old replica is about to be changed.
 pub(super) fn mark_mixed_files(server: &LocalServer) -> Result<(), String> {
+    // SAFE-13: the marker may be on another disk, so the replica file itself must rule out a return to the old
+    // replica.
+    if let Some(mut file) = ReplicaFile::find(&server.data_folder)?
+        && file.sync_set_before_rebuild.take().is_some()
+    {
+        write_partial_file(server, &file)?;
+    }
     write_if_changed(&server.config_folder.join(MIXED_DATA_MARKER), "", 0o600)
+}
+
+/// Removes the staging folders that an interrupted copy has left in the old replica.
+pub(super) fn remove_incomplete_copy(server: &LocalServer) -> Result<(), String> {
+    let data = &server.data_folder;
+    let tablespaces = DataFolders::read(data)?.tablespaces.into_values();
+    for location in tablespaces.chain([data.join(WAL), data.clone()]) {
+        let folder = location.join(STAGING_FOLDER);
+        PrivateFiles.remove_all(&folder).map_err(with_path(&folder))?;
+    }
+    Ok(())
 }
 
 /// Copies everything from the primary.
@@ -122,6 +142,7 @@ pub(super) fn copy_all(
     let staging_folder = data.join(STAGING_FOLDER);
     let sizes = read_primary_sizes(primary)?;
     let old_replica = OldReplica::find(cluster, data)?;
+    old_replica.check_removable()?;
     let tablespaces = plan_tablespaces(server, &old_replica, &sizes)?;
     let wal_folder = old_replica.separate_wal_folder();
 
@@ -160,9 +181,11 @@ pub(super) fn copy_all(
         return Err(error.into());
     }
 
+    // The copy may have taken hours, so the folders are examined again.
+    let old_replica = OldReplica::find(cluster, data)?;
+    old_replica.check_removable()?;
     mark_mixed_files(server)?;
     tablespaces.create_links(&staging_folder)?;
-    let old_replica = OldReplica::find(cluster, data)?;
     old_replica.protect_foreign_files(&staging_folder)?;
     old_replica.remove(&outdated, &staging_folder)?;
     old_replica::move_new_replica_in(&staging_folder, data, || tablespaces.move_in(cluster))?;

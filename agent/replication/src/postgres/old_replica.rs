@@ -16,6 +16,7 @@ use std::process::Command;
 use palisade_client::replication::REPLICA_FILE;
 use palisade_os::destroy::{CopiedFile, NEW_REPLICA_FOLDER, OwnershipCheck, PrivateFiles, rename_no_replace};
 use palisade_os::file::{ReadError, exists, list};
+use palisade_os::host::mounts;
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::files::{AUTO_CONF_FILE, ConfigFileOwnership, WAL_POSITIONS_FILE};
 use palisade_postgres::{DataFolders, LOST_AND_FOUND, PgCluster, folder_size, is_mount_point};
@@ -208,6 +209,35 @@ impl<'a> OldReplica<'a> {
             Some(foreign_file) => Ok(Err(foreign_file)),
             None => Ok(Ok(RewindableReplica(()))),
         }
+    }
+
+    /// Fails if a file system is mounted inside a folder that a full copy has to remove or move. The removal
+    /// would stop at that folder, with the old replica already unusable.
+    pub(super) fn check_removable(&self) -> Result<(), String> {
+        let mount_points: Vec<PathBuf> = mounts()?.into_iter().map(|mount| mount.mount_point).collect();
+        self.check_no_mount_inside(&mount_points)
+    }
+
+    fn check_no_mount_inside(&self, mount_points: &[PathBuf]) -> Result<(), String> {
+        let holds_tablespace =
+            |file: &Path| self.folders.tablespaces.values().any(|location| location.starts_with(file));
+        let mut entries =
+            self.movable_entries(|file| self.belongs_to_postgres(file) && !holds_tablespace(file))?;
+        for location in self.folders.tablespaces.values() {
+            entries.extend(self.cluster.tablespace_folders(location)?);
+        }
+
+        // A link is removed without the folder behind it.
+        for folder in entries.iter().filter(|entry| entry.is_dir() && !entry.is_symlink()) {
+            let folder = folder.canonicalize().map_err(with_path(folder))?;
+            if let Some(mount_point) = mount_points.iter().find(|path| path.starts_with(&folder)) {
+                return Err(format!(
+                    "the old replica cannot be replaced, because a file system is mounted at {}. Unmount it, or use a tablespace instead",
+                    mount_point.display()
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Removes everything from the staging folder that would overwrite a foreign file on this host.
@@ -518,6 +548,16 @@ mod tests {
         assert_eq!(files.map(read), ["old"; 3]);
         assert_eq!(FOREIGN_FILES.map(read), ["other"; 4]);
         assert!(root.join("data/pg_wal").is_symlink() && !root.join("wal").join(SEGMENT).exists());
+    }
+
+    #[test]
+    fn a_mount_inside_a_replaced_folder_prevents_a_full_copy() {
+        let (disks, cluster) = create_old_replica();
+        let root = disks.path().canonicalize().unwrap();
+        let old_replica = OldReplica::find(&cluster, &root.join("data")).unwrap();
+        let is_refused = |path| old_replica.check_no_mount_inside(&[root.join(path)]).is_err();
+        assert_eq!(["data/base/1", "fast/PG_15_1/1"].map(is_refused), [true; 2]);
+        assert_eq!(["data", "data/dumps", "wal", "fast", "fast/PG_14_1"].map(is_refused), [false; 5]);
     }
 
     /// Replaces a folder with a link to itself, which not even root can list.

@@ -96,8 +96,8 @@ impl RebuildSource {
     }
 }
 
-/// Rebuilds the replica, and leaves its server stopped. If the rebuild fails before it has changed the old
-/// replica, that replica stays usable.
+/// Rebuilds the replica, and leaves its server stopped. If the rebuild fails or is interrupted before it has
+/// changed the old replica, [`restore_old_replica`] makes that replica usable again.
 pub(super) fn reinitialise(
     server: &LocalServer,
     settings: &ReplicaSettings,
@@ -109,6 +109,10 @@ pub(super) fn reinitialise(
     let previous_file =
         ReplicaFile::read(&server.data_folder, settings.local_host, file::exists(&control_path)?)?;
     full_copy::check_marker_formats(server)?;
+    if old_data == OldDataPolicy::Keep {
+        // The marker below rules out starting the old replica again, so a refusal has to come first.
+        OldReplica::find(&server.cluster, &server.data_folder)?.check_removable()?;
+    }
 
     if old_data == OldDataPolicy::Rewind
         && previous_file.state == ReplicaState::Partial
@@ -123,27 +127,40 @@ pub(super) fn reinitialise(
     }
 
     if file::exists(&control_path)? {
-        // Mark the replica as partial, so that it is not started after a power failure. If the disk is full,
-        // removing the replica file has the same effect.
-        partial_file.write(&server.data_folder).or_else(|_| ReplicaFile::remove(&server.data_folder))?;
+        // Mark the replica as partial, so that no host relies on it during the rebuild.
+        write_partial_file(server, &previous_file.during_rebuild())?;
     }
-
-    let rebuilt = replace_data(server, settings, primary, old_data);
-    let is_old_replica_intact = old_data == OldDataPolicy::Rewind && !full_copy::is_needed(server);
-    // Without a stored sync set, the agent would mistake the old replica for the result of the rebuild.
-    let was_usable =
-        previous_file.state == ReplicaState::Usable && previous_file.sync_set != SyncSet::default();
-    if rebuilt.is_err() && is_old_replica_intact && was_usable {
-        // If the primary is lost for good, the old replica is the only data that an operator can still start.
-        previous_file.write(&server.data_folder).unwrap_or_else(|error| eprintln!("{error}"));
-    }
-    let rebuilt = rebuilt?;
+    let rebuilt = replace_data(server, settings, primary, old_data)?;
 
     // The data of a primary that was restored by Palisade 0.4 contains this file.
     DatalessFile.remove(&server.recovery_signal_path()).map_err(with_path(&server.data_folder))?;
     ReplicaFile { has_complete_files: true, ..partial_file }.write(&server.data_folder)?;
     full_copy::finish(server)?;
     Ok(rebuilt)
+}
+
+/// Makes the old replica usable again if a rebuild has ended without changing it, and returns its replica
+/// file. If the primary is lost for good, that replica is the only data that an operator can still start.
+///
+/// No rebuild may be running.
+pub(super) fn restore_old_replica(
+    server: &LocalServer,
+    current_file: &ReplicaFile,
+) -> Result<Option<ReplicaFile>, String> {
+    let Some(previous_file) = current_file.before_rebuild() else { return Ok(None) };
+    if full_copy::is_needed(server) {
+        return Ok(None);
+    }
+    foreign_files::put_back(server)?;
+    previous_file.write(&server.data_folder)?;
+    // The replica is usable even if the incomplete copy cannot be removed.
+    full_copy::remove_incomplete_copy(server).unwrap_or_else(|error| eprintln!("{error}"));
+    Ok(Some(previous_file))
+}
+
+/// Writes the file of a partial replica. If the disk is full, removing the file has the same effect.
+pub(super) fn write_partial_file(server: &LocalServer, partial_file: &ReplicaFile) -> Result<(), String> {
+    partial_file.write(&server.data_folder).or_else(|_| ReplicaFile::remove(&server.data_folder))
 }
 
 /// Stops the server, and replaces its data with the primary's. Before the first change to the old replica, a

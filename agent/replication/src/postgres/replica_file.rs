@@ -8,9 +8,9 @@ use palisade_client::replication::REPLICA_FILE;
 use palisade_os::file;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
-use super::PostgresKeeper;
 use super::problems::ReplicaProblemKind;
 use super::role::KeeperRole;
+use super::{PostgresKeeper, reinitialise};
 use crate::replica_file::ReplicaFile;
 
 impl PostgresKeeper {
@@ -25,6 +25,14 @@ impl PostgresKeeper {
             has_data.and_then(|has_data| ReplicaFile::read(&self.server.data_folder, local_host, has_data));
         self.problems.set(ReplicaProblemKind::UnreadableReplicaFile, result.as_ref().err().cloned());
         let mut on_disk = result?;
+
+        if self.standby.pending_rebuild.is_none() {
+            // After a failure, the replica stays partial, and the next reading tries again.
+            match reinitialise::restore_old_replica(&self.server, &on_disk) {
+                Ok(restored) => on_disk = restored.unwrap_or(on_disk),
+                Err(error) => eprintln!("the old replica cannot be made usable again: {error}"),
+            }
+        }
 
         let is_rebuilding = matches!(self.state_machine.role, KeeperRole::Rebuilding(_));
         if on_disk == ReplicaFile::new(local_host, ReplicaState::Partial, SyncSet::default())

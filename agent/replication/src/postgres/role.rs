@@ -31,7 +31,7 @@ pub(super) use self::primary::{
 };
 pub(super) use self::promotion::{PromotingRole, PromotionError, PromotionPhase, PromotionReading};
 pub(super) use self::standby::{
-    PrimaryLink, RebuildingRole, StandbyReading, StandbyRole, StreamReading, may_be_ahead,
+    PrimaryLink, RebuildEnd, RebuildingRole, StandbyReading, StandbyRole, StreamReading, may_be_ahead,
 };
 use super::followers::WalSender;
 use super::reinitialise::OldDataPolicy;
@@ -277,7 +277,7 @@ impl ReplicaMachine {
             ReplicaOrder::Reinitialise { primary: source_host, keeps_old_replica } => {
                 self.rebuild(source_host, keeps_old_replica, &local_state)
             }
-            ReplicaOrder::Rebuild => self.handle_rebuild_order(),
+            ReplicaOrder::Rebuild => self.handle_rebuild_order(now),
             // These orders do not affect the role. `OpenForMigration` only applies to DRBD.
             ReplicaOrder::StopReplicating | ReplicaOrder::RunTask(_) | ReplicaOrder::OpenForMigration => {
                 Vec::new()

@@ -19,7 +19,7 @@ use super::problems::{ReplicaProblemKind, ReplicaProblems};
 use super::reinitialise::{RebuildOutcome, RebuildSource};
 use super::remote::RemoteServer;
 use super::replay::{ReplayBlocker, ReplayReading, ReplayTracker};
-use super::role::{KeeperRole, PrimaryLink, StandbyReading, StreamReading, may_be_ahead};
+use super::role::{KeeperRole, PrimaryLink, RebuildEnd, StandbyReading, StreamReading, may_be_ahead};
 use super::server::standby_name;
 use super::session::LocalSession;
 use super::settings_guard::SettingsGuard;
@@ -161,7 +161,12 @@ impl PostgresKeeper {
         let Some(result) = take_result(&mut self.standby.pending_rebuild) else { return Ok(()) };
         let file = self.read_replica_file().ok();
         self.state_machine.positions = self.wal_positions.read(self.state_machine.settings.local_host);
-        self.state_machine.end_rebuild(result.is_err(), file.as_ref(), Instant::now());
+        let end = match &result {
+            Err(_) => RebuildEnd::Failed,
+            Ok((_, source)) if source.was_rewound => RebuildEnd::Rewound,
+            Ok(_) => RebuildEnd::Copied,
+        };
+        self.state_machine.end_rebuild(end, file.as_ref(), Instant::now());
         self.standby.forget_server();
 
         let result = result.map_err(|error| format!("the replica could not be rebuilt: {error}"));

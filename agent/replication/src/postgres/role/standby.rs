@@ -20,7 +20,7 @@ use palisade_postgres::Lsn;
 use palisade_proto::HostId;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
-pub(in crate::postgres) use self::rebuild::RebuildingRole;
+pub(in crate::postgres) use self::rebuild::{RebuildEnd, RebuildingRole};
 use super::{
     KeeperRole, KeeperStep, LocalReplicaState, ReplicaMachine, ServerProcess, StartMode, StoppedData,
 };
@@ -236,13 +236,13 @@ impl StandbyRole {
     }
 
     fn report_cannot_follow(&mut self) -> Vec<KeeperStep> {
-        let (PrimaryLink::AwaitingComparison(host)
-        | PrimaryLink::Connected(host)
-        | PrimaryLink::NeedsRebuild(host)) = self.link
-        else {
-            return Vec::new();
-        };
-        self.link = PrimaryLink::NeedsRebuild(host);
+        match self.link {
+            PrimaryLink::NoPrimary => return Vec::new(),
+            PrimaryLink::AwaitingComparison(host) | PrimaryLink::Connected(host) => {
+                self.link = PrimaryLink::NeedsRebuild(host);
+            }
+            PrimaryLink::NeedsRebuild(_) | PrimaryLink::RebuildOrdered(_) => {}
+        }
         vec![KeeperStep::Report(ReplicaReport::CannotFollow)]
     }
 
@@ -256,8 +256,9 @@ impl StandbyRole {
         if !self.is_start_due(now) {
             return Vec::new();
         }
-        if !file.has_complete_files && *data != StoppedData::PreparedRecovery && self.link.primary().is_some()
-        {
+        let lacks_files = !file.has_complete_files && *data != StoppedData::PreparedRecovery;
+        let is_rebuild_ordered = matches!(self.link, PrimaryLink::RebuildOrdered(_));
+        if (lacks_files || is_rebuild_ordered) && self.link.primary().is_some() {
             self.next_start = now + MAX_RETRY_DELAY;
             return self.report_cannot_follow();
         }

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use palisade_client::replication::{ReplicaHost, ReplicaKeeperCommand, ReplicaSettings};
 use palisade_core::status::{DatabaseServerStatus, ReplicaStatus, WalPosition};
 use palisade_postgres::{ControlState, Lsn};
-use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::server::{FakeDisk, RECORD_BYTES};
 use super::{InvariantResult, SimulatedCluster, host_id};
@@ -21,7 +20,7 @@ use crate::postgres::reinitialise::OldDataPolicy;
 use crate::postgres::role::standby::may_be_ahead;
 use crate::postgres::role::{
     KeeperRole, KeeperStep, LocalReplicaState, PrimaryLink, PrimaryReading, PromotionPhase, PromotionReading,
-    ReplicaMachine, ReplicationReading, ServerLiveness, ServerProcess, StandbyReading, StartMode,
+    RebuildEnd, ReplicaMachine, ReplicationReading, ServerLiveness, ServerProcess, StandbyReading, StartMode,
     StoppedData, StreamReading,
 };
 use crate::postgres::rollback_detection::is_older_generation;
@@ -50,8 +49,6 @@ pub(super) struct FakeKeeper {
     first_wal_end: Option<WalPosition>,
     /// The position of the sync gate's test write, and when the test began.
     gate: Option<(Lsn, Instant)>,
-    /// The replica file that is written back if the running rebuild fails.
-    file_before_rebuild: Option<ReplicaFile>,
 }
 
 fn settings(index: usize) -> ReplicaSettings {
@@ -111,6 +108,7 @@ impl SimulatedCluster {
     }
 
     fn start_keeper(&mut self, index: usize) -> FakeKeeper {
+        self.restore_old_replica(index);
         let mut replica =
             ReplicaMachine::new(settings(index), stored_positions(&self.hosts[index].disk, index), self.now);
         let steps = replica.configure(settings(index), Some(&self.local_state(&replica, index))).into();
@@ -125,7 +123,6 @@ impl SimulatedCluster {
             replayed: (0, self.now),
             first_wal_end: None,
             gate: None,
-            file_before_rebuild: None,
         }
     }
 
@@ -374,21 +371,30 @@ impl SimulatedCluster {
 
     fn rebuild(&mut self, keeper: &mut FakeKeeper, index: usize) {
         let has_source = self.accepts_writes(1 - index);
-        let file_before_rebuild = keeper.file_before_rebuild.take();
         if has_source {
             self.hosts[index].disk.wal = self.hosts[1 - index].disk.wal.clone();
             let disk = &mut self.hosts[index].disk;
             disk.state = ControlState::Standby;
             if let Some(file) = &mut disk.replica_file {
                 file.has_complete_files = true;
+                file.sync_set_before_rebuild = None;
             }
             disk.positions = None;
             keeper.unsaved_positions = None;
-        } else if file_before_rebuild.is_some() {
-            self.hosts[index].disk.replica_file = file_before_rebuild;
+        } else {
+            self.restore_old_replica(index);
         }
         keeper.replica.positions = stored_positions(&self.hosts[index].disk, index);
-        keeper.replica.end_rebuild(!has_source, self.hosts[index].disk.replica_file.as_ref(), self.now);
+        let end = if has_source { RebuildEnd::Copied } else { RebuildEnd::Failed };
+        keeper.replica.end_rebuild(end, self.hosts[index].disk.replica_file.as_ref(), self.now);
+    }
+
+    /// Makes the old replica usable again after a rebuild that has not changed it.
+    fn restore_old_replica(&mut self, index: usize) {
+        let stored_file = &mut self.hosts[index].disk.replica_file;
+        if let Some(previous_file) = stored_file.as_ref().and_then(ReplicaFile::before_rebuild) {
+            *stored_file = Some(previous_file);
+        }
     }
 
     /// Exempts the last few writes from the check for lost writes. The stored positions lag behind the WAL,
@@ -444,12 +450,11 @@ impl SimulatedCluster {
                     self.check_discard(index)?;
                 }
                 let file = self.hosts[index].disk.replica_file(host_id(index));
-                let was_usable = file.state == ReplicaState::Usable && file.sync_set != SyncSet::default();
-                if old_data == OldDataPolicy::Rewind && was_usable {
-                    keeper.file_before_rebuild = Some(file);
+                let mut partial_file = file.during_rebuild();
+                if old_data == OldDataPolicy::Keep {
+                    partial_file.sync_set_before_rebuild = None;
                 }
-                self.hosts[index].disk.replica_file =
-                    Some(ReplicaFile::new(host_id(index), ReplicaState::Partial, SyncSet::default()));
+                self.hosts[index].disk.replica_file = Some(partial_file);
                 self.stop_server(index);
             }
             KeeperStep::Promote | KeeperStep::PromoteWithoutLogin(_) => self.promote_server(index),

@@ -18,14 +18,34 @@ pub(in crate::postgres) struct RebuildingRole {
     pub(in crate::postgres::role) primary: HostId,
     /// The delay before the next attempt, should this one fail.
     retry_delay: Duration,
+    /// Whether an operator has requested a rebuild, before this one began or since.
+    is_requested: bool,
+}
+
+/// How a rebuild has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::postgres) enum RebuildEnd {
+    Failed,
+    /// The replica was rewound, so most of its files are still the old ones.
+    Rewound,
+    Copied,
 }
 
 impl ReplicaMachine {
-    /// Handles an operator's request to rebuild the replica.
-    pub(in crate::postgres::role) fn handle_rebuild_order(&mut self) -> Vec<KeeperStep> {
-        let KeeperRole::Standby(standby) = &mut self.role else { return Vec::new() };
-        standby.link = PrimaryLink::RebuildOrdered(standby.link.primary());
-        vec![KeeperStep::Stop, KeeperStep::Report(ReplicaReport::CannotFollow)]
+    /// Handles an operator's request to rebuild the replica. The request holds until all data has been copied.
+    pub(in crate::postgres::role) fn handle_rebuild_order(&mut self, now: Instant) -> Vec<KeeperStep> {
+        match &mut self.role {
+            KeeperRole::Standby(standby) => {
+                standby.link = PrimaryLink::RebuildOrdered(standby.link.primary());
+                standby.next_start = now + MAX_RETRY_DELAY;
+                vec![KeeperStep::Stop, KeeperStep::Report(ReplicaReport::CannotFollow)]
+            }
+            KeeperRole::Rebuilding(rebuilding) => {
+                rebuilding.is_requested = true;
+                Vec::new()
+            }
+            KeeperRole::Promoting(_) | KeeperRole::Primary(_) => Vec::new(),
+        }
     }
 
     /// Handles the agent's order to rebuild from `source_host`. `keeps_old_replica` means that this host was
@@ -73,6 +93,7 @@ impl ReplicaMachine {
         self.role = KeeperRole::Rebuilding(RebuildingRole {
             primary: source_host,
             retry_delay: standby.rebuild_retry_delay,
+            is_requested: matches!(standby.link, PrimaryLink::RebuildOrdered(_)),
         });
         self.positions = SeenPositions::new(self.settings.local_host);
         let mut steps = if was_primary { vec![KeeperStep::RecordArchiveGap] } else { Vec::new() };
@@ -83,21 +104,73 @@ impl ReplicaMachine {
     /// Called when a rebuild has ended. `file` is the resulting replica file, if it could be read.
     pub(in crate::postgres) fn end_rebuild(
         &mut self,
-        has_failed: bool,
+        end: RebuildEnd,
         file: Option<&ReplicaFile>,
         now: Instant,
     ) {
-        let KeeperRole::Rebuilding(RebuildingRole { primary, retry_delay }) = self.role else { return };
-        let link = if file.is_none_or(may_be_ahead) {
+        let KeeperRole::Rebuilding(RebuildingRole { primary, retry_delay, is_requested }) = self.role else {
+            return;
+        };
+        let link = if is_requested && end != RebuildEnd::Copied {
+            PrimaryLink::RebuildOrdered(Some(primary))
+        } else if file.is_none_or(may_be_ahead) {
             PrimaryLink::AwaitingComparison(primary)
         } else {
             PrimaryLink::Connected(primary)
         };
         let mut standby = StandbyRole::new(link, now);
-        if has_failed {
+        if end == RebuildEnd::Failed {
             standby.next_start = now + retry_delay;
             standby.rebuild_retry_delay = MAX_RETRY_DELAY.min(retry_delay * 2);
         }
         self.role = KeeperRole::Standby(standby);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::postgres::role::{ServerProcess, StandbyReading, StoppedData};
+
+    #[test]
+    fn a_request_during_a_rebuild_holds_until_all_data_is_copied() {
+        let [local_host, primary] = [0, 1].map(|number| HostId::new(number).unwrap());
+        let file = ReplicaFile::for_origin(local_host);
+        let local_state = LocalReplicaState {
+            file: file.clone(),
+            server: ServerProcess::Stopped,
+            is_corrupt: false,
+            awaits_recovery: false,
+        };
+        let stopped = StandbyReading::Stopped { data: StoppedData::Standby, has_files_for_start: true };
+        let removal = KeeperStep::Rebuild {
+            source_host: primary,
+            old_data: OldDataPolicy::Remove,
+            has_lost_writes: false,
+        };
+
+        for (end, should_repeat) in
+            [(RebuildEnd::Failed, true), (RebuildEnd::Rewound, true), (RebuildEnd::Copied, false)]
+        {
+            let now = Instant::now();
+            let settings = serde_json::from_str(r#"{"me":0,"hosts":{},"password":""}"#).unwrap();
+            let mut replica = ReplicaMachine::new(settings, SeenPositions::new(local_host), now);
+            replica.role = KeeperRole::Standby(StandbyRole::new(PrimaryLink::NeedsRebuild(primary), now));
+            replica.rebuild(primary, false, &local_state);
+            replica.handle_rebuild_order(now);
+            replica.end_rebuild(end, Some(&file), now);
+
+            let steps = replica.handle_standby_reading(&file, &stopped, now + MAX_RETRY_DELAY);
+            assert_eq!(
+                steps.contains(&KeeperStep::Report(ReplicaReport::CannotFollow)),
+                should_repeat,
+                "{end:?}"
+            );
+            assert_eq!(
+                replica.rebuild(primary, false, &local_state).contains(&removal),
+                should_repeat,
+                "{end:?}"
+            );
+        }
     }
 }
