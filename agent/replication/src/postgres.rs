@@ -170,6 +170,7 @@ impl PostgresKeeper {
             }
         }
 
+        self.await_standby_arrival();
         if let Some(upkeep) = self.upkeep.take() {
             upkeep.wait_for_standbys();
         }

@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 
 use palisade_client::replication::ReplicaSettings;
 use palisade_core::status::{ReplicaStatus, WalPosition};
+use palisade_os::wait;
 use palisade_postgres::{ControlState, Lsn, PostmasterState};
 use palisade_proto::HostId;
 
-use super::followers::{self, WalSender};
+use super::followers::{self, STANDBY_ARRIVAL_TIMEOUT, WalSender};
 use super::problems::ReplicaProblemKind;
 use super::role::{KeeperRole, PrimaryReading, PrimaryRole, ReplicationReading, ServerLiveness};
 use super::server::LocalServer;
@@ -22,6 +23,7 @@ use super::sync_gate::{SyncGate, SyncGateProgress};
 use super::write_probe::{WriteHealth, WriteProbe, describe_refusal};
 use super::{PostgresKeeper, archive_gap, connection_limit, wal_retention};
 use crate::agent_link::AgentLink;
+use crate::keeper::FAST_POLL_INTERVAL;
 
 /// How often the periodic maintenance runs.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
@@ -259,6 +261,29 @@ impl PrimaryWatch {
 }
 
 impl PostgresKeeper {
+    /// Gives the synchronous standbys of a newly promoted primary their usual time to connect.
+    ///
+    /// A primary that stops earlier sends them none of its WAL. The next primary then lacks its asynchronous
+    /// commits, and this replica has to be rewound.
+    pub(super) fn await_standby_arrival(&mut self) {
+        let KeeperRole::Primary(primary) = &self.state_machine.role else { return };
+        let time_left = STANDBY_ARRIVAL_TIMEOUT.saturating_sub(primary.started_at.elapsed());
+        let Some(session) = self.primary.as_mut().and_then(|watch| watch.session.as_mut()) else { return };
+        if time_left.is_zero() {
+            return;
+        }
+
+        let settings = &self.state_machine.settings;
+        let hosts = self.state_machine.sync_standbys();
+        // The server is stopped in any case, so neither a timeout nor a failed query is an error.
+        wait::until_true(time_left, FAST_POLL_INTERVAL, || {
+            let Ok(senders) = followers::read_senders(session) else { return true };
+            let connected: Vec<HostId> =
+                senders.iter().filter_map(|sender| Some(sender.as_standby(settings)?.host)).collect();
+            hosts.iter().all(|host| connected.contains(host))
+        });
+    }
+
     pub(super) fn poll_primary(&mut self, agent: &AgentLink) -> Result<(), String> {
         let Some((reading, is_idle)) = self.read_primary(agent) else { return Ok(()) };
         // If someone has started a smart shutdown, the server rejects new clients and waits forever for the

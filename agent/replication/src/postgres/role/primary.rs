@@ -35,7 +35,7 @@ const USUAL_RECONNECT_TIME: Duration = Duration::from_millis(500);
 const MIB: u64 = 1 << 20;
 
 pub(in crate::postgres) struct PrimaryRole {
-    started_at: Instant,
+    pub(in crate::postgres) started_at: Instant,
     /// When the server last answered, or was last in a state in which it cannot acknowledge writes.
     last_answered_at: Instant,
     /// The hosts that commits must wait for.
