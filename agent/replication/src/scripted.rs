@@ -43,6 +43,9 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(3);
 const STOP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The delay before a failed `follow` is run again.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// If `state` stops printing the lag for this long, the replication has probably ended, and `follow` is run
+/// again.
+const LAG_SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval at which `follow` runs if none is configured. In that case `follow` sets up replication that
 /// continues by itself, so the interval is long enough to mean "practically never".
 const DEFAULT_FOLLOW_INTERVAL: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -66,6 +69,10 @@ pub(crate) struct ScriptedReplica {
     /// The file that records the running `follow` process, so that the next keeper can kill it.
     follow_pid_file: Option<PathBuf>,
     next_follow_at: Instant,
+    /// When `state` last printed the lag. `None` if it never has, because that output is optional.
+    lag_printed_at: Option<Instant>,
+    /// Whether the last `follow` has set up replication that should continue by itself, and when.
+    replicating_since: Option<Instant>,
     /// Whether the agent has been asked about the primary since `follow` became due.
     has_asked_about_primary: bool,
     /// Whether `follow` may overwrite data that only this host has.
@@ -93,6 +100,8 @@ impl ScriptedReplica {
             follow: None,
             follow_pid_file: None,
             next_follow_at: now,
+            lag_printed_at: None,
+            replicating_since: None,
             has_asked_about_primary: false,
             may_replace_data: false,
             must_keep_old_data: false,
@@ -171,6 +180,7 @@ impl ScriptedReplica {
     /// replace.
     fn start_follow(&mut self, primary: HostId, agent: &AgentLink) -> Result<(), String> {
         self.next_follow_at = Instant::now() + RETRY_DELAY;
+        self.replicating_since = None;
         let file = self.file()?;
         let was_primary = file.sync_set.written_by.is_some_and(|writer| writer.host == file.host);
         if !self.may_replace_data && (was_primary || file.state != ReplicaState::Usable) {
@@ -233,6 +243,14 @@ impl ScriptedReplica {
         Ok(false)
     }
 
+    fn is_follow_due(&self, now: Instant) -> bool {
+        let has_replication_ended = match (self.lag_printed_at, self.replicating_since) {
+            (Some(printed_at), Some(since)) => now >= printed_at.max(since) + LAG_SILENCE_TIMEOUT,
+            (None, _) | (_, None) => false,
+        };
+        now >= self.next_follow_at || has_replication_ended
+    }
+
     /// Starts `follow` when it is due, and handles its exit.
     fn poll_follow(&mut self, agent: &AgentLink) -> Result<(), String> {
         let Some(primary) = self.followed_host else {
@@ -240,7 +258,7 @@ impl ScriptedReplica {
             return Ok(());
         };
         let Some(running) = &mut self.follow else {
-            if Instant::now() >= self.next_follow_at && self.poll_primary_is_serving(primary, agent)? {
+            if self.is_follow_due(Instant::now()) && self.poll_primary_is_serving(primary, agent)? {
                 self.start_follow(primary, agent)?;
             }
             return Ok(());
@@ -271,6 +289,9 @@ impl ScriptedReplica {
 
         let interval = self.programs.follow_interval.map(|interval| Duration::from_millis(interval.0));
         self.next_follow_at = started_at + interval.unwrap_or(DEFAULT_FOLLOW_INTERVAL);
+        if interval.is_none() {
+            self.replicating_since = Some(Instant::now());
+        }
         self.reset_follow_state();
 
         if self.file()?.state != ReplicaState::Usable {
@@ -329,6 +350,7 @@ impl ScriptedReplica {
             let program = self.programs.state.join(" ");
             format!("{program}: {lag_text:?} after {LAG_PREFIX} is not a whole number of milliseconds")
         })?;
+        self.lag_printed_at = Some(Instant::now());
         // The lag is meaningless while the replica is incomplete or is being copied.
         if self.settings()?.reports_data_age
             && self.follow.is_none()

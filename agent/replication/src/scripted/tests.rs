@@ -126,6 +126,27 @@ fn safe_13_follow_runs_only_while_the_primary_serves_its_data() {
 }
 
 #[test]
+fn follow_runs_again_if_state_stops_printing_the_lag() {
+    for (script, is_due_again) in
+        [("[ $1 = follow ] || { echo behind_ms=1; exit 3; }", true), ("[ $1 = follow ] || exit 3", false)]
+    {
+        let folder = tempfile::tempdir().unwrap();
+        let agent = AgentLink::default();
+        let mut replica = replica_with_script(script);
+        replica.programs.folder = folder.path().display().to_string();
+        replica.settings =
+            serde_json::from_str(r#"{"me":0,"hosts":{"1":{"name":"b","address":"::1"}},"password":""}"#).ok();
+        replica.declare_origin(HostId::new(0).unwrap()).unwrap();
+        replica.handle_order(ReplicaOrder::FollowPrimary(HostId::new(1).unwrap()), &agent).unwrap();
+        let has_ended = || replica.poll_replica(&agent).is_ok() && replica.follow.is_none();
+        assert!(palisade_os::wait::until_true(Duration::from_secs(60), Duration::from_millis(1), has_ended));
+
+        assert!(!replica.is_follow_due(replica.replicating_since.unwrap()), "{script}");
+        assert_eq!(replica.is_follow_due(Instant::now() + LAG_SILENCE_TIMEOUT), is_due_again, "{script}");
+    }
+}
+
+#[test]
 fn missing_folders_and_programs_are_reported() {
     let mut programs = replica_with_script("").programs;
     assert_eq!(missing_requirements(&programs), Vec::<String>::new());
