@@ -428,7 +428,7 @@ pub(super) fn create_staging_folder(staging_folder: &Path, run: &JobRun<'_>) -> 
     recreate_empty_folder(staging_folder)
 }
 
-fn recreate_empty_folder(staging_folder: &Path) -> Result<(), String> {
+pub(super) fn recreate_empty_folder(staging_folder: &Path) -> Result<(), String> {
     // The folder may be left over from a host that failed while restoring to shared storage.
     leftovers::remove(staging_folder)?;
     let folder = staging_folder.parent().unwrap_or(staging_folder);

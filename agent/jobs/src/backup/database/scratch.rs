@@ -10,6 +10,7 @@ use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use nix::sys::signal::Signal;
@@ -106,6 +107,9 @@ pub(in crate::backup) struct WalReplayResult {
     pub(in crate::backup) first_skipped_commit_time: Option<SystemTime>,
     /// The last replayed WAL position, such as `16/B374D848`.
     pub(in crate::backup) position: String,
+    /// The names of the databases that a `DROP DATABASE` has made unusable without committing, separated by
+    /// commas.
+    pub(in crate::backup) half_dropped_databases: String,
 }
 
 impl<'a> ScratchDatabase<'a> {
@@ -142,7 +146,9 @@ impl<'a> ScratchDatabase<'a> {
         provide_wal: &mut WalProvider<'_>,
         run: &JobRun<'_>,
     ) -> Result<WalReplayResult, JobError> {
-        const QUERY: &str = "select floor(extract(epoch from pg_last_xact_replay_timestamp()) * 1000)::bigint, pg_last_wal_replay_lsn()";
+        // `DROP DATABASE` sets the connection limit to -2 before it deletes anything.
+        const QUERY: &str = "select floor(extract(epoch from pg_last_xact_replay_timestamp()) * 1000)::bigint, pg_last_wal_replay_lsn(), \
+            (select string_agg(datname, ', ') from pg_database where datconnlimit = -2)";
         // A server reports only the commits that it has replayed itself, so the time of the last commit is
         // remembered across restarts.
         let mut earlier_commit_ms = None;
@@ -158,12 +164,14 @@ impl<'a> ScratchDatabase<'a> {
             )? {
                 let answer = server.query(QUERY, run)?;
                 server.stop(run)?;
-                let (commit_ms, position) = answer.split_once('|').unwrap_or_default();
+                let (commit_ms, rest) = answer.split_once('|').unwrap_or_default();
+                let (position, half_dropped_databases) = rest.split_once('|').unwrap_or_default();
                 return Ok(WalReplayResult {
                     reached_target: target.is_some(),
                     last_commit_ms: commit_ms.parse().ok().or(earlier_commit_ms),
                     first_skipped_commit_time: first_skipped_commit_time(&self.log_tail()),
                     position: position.to_owned(),
+                    half_dropped_databases: half_dropped_databases.to_owned(),
                 });
             }
 
@@ -198,9 +206,24 @@ impl<'a> ScratchDatabase<'a> {
         Ok(self.client_sandbox(&self.data).for_user(user.uid.as_raw(), user.gid.as_raw()))
     }
 
+    /// Returns the folder for files from the WAL archive.
+    pub(in crate::backup) fn wal_folder(&self) -> PathBuf {
+        self.folder.join("archive")
+    }
+
     /// Returns the path through which archived WAL files are handed to the server.
     fn archived_file(&self) -> PathBuf {
-        self.folder.join("archive/file")
+        self.wal_folder().join("file")
+    }
+
+    /// Builds a command that prints the transaction records in one or two consecutive `segments`, which are
+    /// in the [`Self::wal_folder`].
+    pub(in crate::backup) fn dump_transactions_command(
+        &self,
+        segments: &[PathBuf],
+    ) -> Result<Command, String> {
+        let mut dump = self.database.program("pg_waldump")?;
+        self.sandbox()?.wrap_command(dump.arg("--rmgr=Transaction").args(segments))
     }
 
     /// Starts a server and calls `wait` until the server is ready. Returns `None` if it exits before that.

@@ -19,6 +19,7 @@ mod recovery_windows;
 mod settings;
 mod timelines;
 mod upgrade;
+mod wal_scan;
 mod wal_supplier;
 
 use std::fs;

@@ -9,17 +9,18 @@ use std::time::{Duration, SystemTime};
 
 use palisade_client::jobs::JobFailureCause;
 use palisade_client::replication::REPLICA_FILE;
-use palisade_os::time::from_unix_ms;
+use palisade_os::time::{from_unix_ms, from_unix_seconds};
 
 use super::PgBackRest;
 use super::archived_wal::ArchivedWal;
 use super::info::{BackupInfo, StanzaInfo};
-use super::timelines::{TimelineHistory, WalPoint, parse_position};
+use super::timelines::{TimelineHistory, WalPoint, format_position, parse_position};
+use super::wal_scan::{MAX_REORDERING, TransactionEnd};
 use super::wal_supplier::WalSupplier;
 use crate::backup::database::scratch::{ScratchDatabase, WalReplayResult};
 use crate::backup::database::{chown_to_postgres, read_file, write_as_postgres};
-use crate::backup::restore_test;
 use crate::backup::tool::{FetchRequest, FetchResult};
+use crate::backup::{restore, restore_test};
 use crate::failure::JobFailure;
 use crate::job::JobError;
 use crate::run::JobRun;
@@ -33,6 +34,14 @@ struct ReplayOutcome {
     reached_time: SystemTime,
     /// Why the restored data is not what was requested.
     gap_reason: Option<JobFailure>,
+    /// Set if the replay has gone too far, and has to be repeated with this target.
+    earlier_target: Option<RecoveryTarget>,
+}
+
+impl ReplayOutcome {
+    fn new(reached_time: SystemTime, gap_reason: Option<JobFailure>) -> Self {
+        Self { reached_time, gap_reason, earlier_target: None }
+    }
 }
 
 impl PgBackRest<'_> {
@@ -63,11 +72,22 @@ impl PgBackRest<'_> {
             }
         }
 
-        restore_test::create_traversable_folders(fetch.staging_folder, &data_folder)?;
-        chown_to_postgres(&data_folder)?;
-        let mut scratch = ScratchDatabase::new(&self.database, fetch.staging_folder, &data_folder)?;
-        self.restore_files(backup, &mut scratch, &data_folder, run)?;
-        let outcome = self.replay_wal(fetch, &info, backup, &mut scratch, run)?;
+        let restore_to = |target: RecoveryTarget| {
+            restore_test::create_traversable_folders(fetch.staging_folder, &data_folder)?;
+            chown_to_postgres(&data_folder)?;
+            let mut scratch = ScratchDatabase::new(&self.database, fetch.staging_folder, &data_folder)?;
+            self.restore_files(backup, &mut scratch, &data_folder, run)?;
+            let outcome = self.replay_wal(fetch, &info, backup, target, &mut scratch, run)?;
+            Ok::<_, JobError>((scratch, outcome))
+        };
+        let (mut scratch, mut outcome) = restore_to(RecoveryTarget::new(fetch.point_in_time, backup))?;
+        if let Some(earlier_target) = outcome.earlier_target {
+            restore::recreate_empty_folder(fetch.staging_folder)?;
+            let (exact_scratch, exact_outcome) = restore_to(earlier_target)?;
+            scratch = exact_scratch;
+            outcome.gap_reason =
+                JobFailure::combine_all([outcome.gap_reason, exact_outcome.gap_reason].into_iter().flatten());
+        }
         // SAFE-13: these files describe the replica that was backed up, and would be wrong about the restored
         // data.
         leftovers::remove(&data_folder.join(REPLICA_FILE))?;
@@ -135,6 +155,7 @@ impl PgBackRest<'_> {
         fetch: &FetchRequest<'_>,
         info: &StanzaInfo,
         backup: &BackupInfo,
+        target: RecoveryTarget,
         scratch: &mut ScratchDatabase<'_>,
         run: &JobRun<'_>,
     ) -> Result<ReplayOutcome, JobError> {
@@ -148,7 +169,6 @@ impl PgBackRest<'_> {
 
         let requested_history =
             archive.timelines.history_at(fetch.point_in_time.map(time::unix_seconds), archive.segment_size);
-        let target = RecoveryTarget::new(fetch.point_in_time, backup);
         let history = target.choose_history(&archive, &requested_history, label, end)?;
         check_backup_has_wal(&archive, label, start, end)?;
 
@@ -179,19 +199,39 @@ impl PgBackRest<'_> {
             run,
         )?;
         if target == RecoveryTarget::EndOfBackup {
-            return Ok(ReplayOutcome { reached_time: fetch.snapshot.time, gap_reason: None });
+            return Ok(ReplayOutcome::new(fetch.snapshot.time, half_dropped_failure(&replay)));
         }
 
         let reached_time = last_commit_time(&replay, fetch)?.unwrap_or(fetch.snapshot.time);
         let position = parse_position(&replay.position)
             .ok_or_else(|| format!("PostgreSQL returned {:?} instead of a position", replay.position))?;
-        if replay.reached_target
-            && let Some(target_time) = fetch.point_in_time
-        {
-            let gap_reason = supplier
-                .misdated_commit_failure(position, replay.first_skipped_commit_time.unwrap_or(target_time));
-            let reached_time = if gap_reason.is_some() { reached_time } else { target_time };
-            return Ok(ReplayOutcome { reached_time, gap_reason });
+        match target {
+            RecoveryTarget::Time(target_time) if replay.reached_target => {
+                let skipped_time = replay.first_skipped_commit_time.unwrap_or(target_time);
+                let doubt = match supplier.misdated_commit_failure(position, skipped_time) {
+                    Some(failure) => Some(failure),
+                    None => supplier.clock_step_failure(position, target_time, scratch, run)?,
+                };
+                if let Some(doubt) = &doubt {
+                    Self::check_early_end_is_tolerated(doubt, fetch)?;
+                }
+
+                let reached_time = if doubt.is_some() { reached_time } else { target_time };
+                let mut outcome = ReplayOutcome::new(reached_time, doubt);
+                if !replay.half_dropped_databases.is_empty() {
+                    let last =
+                        supplier.last_transaction_end(end.position, position, target_time, scratch, run)?;
+                    outcome.earlier_target = Some(RecoveryTarget::after(last, &replay, backup, target_time)?);
+                }
+                return Ok(outcome);
+            }
+            RecoveryTarget::Record { .. } if replay.reached_target => {
+                return Ok(ReplayOutcome::new(reached_time, half_dropped_failure(&replay)));
+            }
+            RecoveryTarget::EndOfBackup
+            | RecoveryTarget::Time(_)
+            | RecoveryTarget::Record { .. }
+            | RecoveryTarget::EndOfWal => {}
         }
 
         let until = time::format_utc(reached_time);
@@ -208,10 +248,10 @@ impl PgBackRest<'_> {
                 "the restored data ends at {until}. The archive has later data, which backup {label} cannot reach, because a restore abandoned its timeline"
             ).into()
         } else {
-            return Ok(ReplayOutcome { reached_time, gap_reason: None });
+            return Ok(ReplayOutcome::new(reached_time, None));
         };
         let gap_reason = self.consider_other_repository(failure, fetch, run)?;
-        Ok(ReplayOutcome { reached_time, gap_reason: Some(gap_reason) })
+        Ok(ReplayOutcome::new(reached_time, Some(gap_reason)))
     }
 
     /// Decides whether the restore may end at a gap in the WAL. A separate copy of the newest data always
@@ -225,6 +265,15 @@ impl PgBackRest<'_> {
                 gap.cause,
                 format!("{gap}. To restore all data before the gap, add --salvage --repository {location}"),
             ));
+        }
+        Ok(())
+    }
+
+    /// Decides whether the restore may go on although a wrong clock may have ended the recovery too early.
+    /// Such data replaces the live data only if the operator has passed `--salvage`.
+    fn check_early_end_is_tolerated(doubt: &JobFailure, fetch: &FetchRequest<'_>) -> Result<(), JobError> {
+        if replaces_live_data(fetch) && !fetch.skips_damaged_data {
+            return Err(format!("{doubt}. To restore this data anyway, add --salvage").into());
         }
         Ok(())
     }
@@ -299,6 +348,11 @@ enum RecoveryTarget {
     /// As soon as the data is consistent. The requested time is not later than the end of the backup.
     EndOfBackup,
     Time(SystemTime),
+    /// Right after the record at `position`, which ends the last transaction up to the requested `time`.
+    Record {
+        position: u64,
+        time: SystemTime,
+    },
     EndOfWal,
 }
 
@@ -313,6 +367,28 @@ impl RecoveryTarget {
         }
     }
 
+    /// Returns the target that includes the same commits as `replay`, but nothing after them. `last` is the
+    /// last transaction since the backup, as read from the WAL.
+    fn after(
+        last: Option<TransactionEnd>,
+        replay: &WalReplayResult,
+        backup: &BackupInfo,
+        time: SystemTime,
+    ) -> Result<Self, String> {
+        // A backup is dated in whole seconds.
+        let included_until = match last {
+            Some(last) => last.time + MAX_REORDERING,
+            None => from_unix_seconds(backup.timestamp.stop.saturating_add(1)),
+        };
+        if replay.last_commit_ms.is_some_and(|commit_ms| from_unix_ms(commit_ms) > included_until) {
+            return Err(format!(
+                "{} was dropped right after the requested time, and pg_waldump cannot find the last commit before that. Specify an earlier time",
+                replay.half_dropped_databases
+            ));
+        }
+        Ok(last.map_or(Self::EndOfBackup, |last| Self::Record { position: last.position, time }))
+    }
+
     /// Returns the PostgreSQL setting for this target.
     fn setting(self) -> Option<String> {
         match self {
@@ -324,6 +400,9 @@ impl RecoveryTarget {
                     .replace('T', " ")
                     .trim_end_matches('Z')
             )),
+            Self::Record { position, .. } => {
+                Some(format!("recovery_target_lsn={}", format_position(position)))
+            }
             Self::EndOfWal => None,
         }
     }
@@ -340,9 +419,11 @@ impl RecoveryTarget {
     ) -> Result<TimelineHistory, String> {
         match self {
             Self::EndOfBackup => Ok(archive.timelines.history(backup_end.timeline)),
-            Self::Time(_) | Self::EndOfWal if requested.contains_point(backup_end) => Ok(requested.clone()),
+            Self::Time(_) | Self::Record { .. } | Self::EndOfWal if requested.contains_point(backup_end) => {
+                Ok(requested.clone())
+            }
             Self::EndOfWal => Ok(archive.timelines.history_through(backup_end)),
-            Self::Time(target_time) => {
+            Self::Time(target_time) | Self::Record { time: target_time, .. } => {
                 let target_time = time::format_utc(target_time);
                 Err(format!(
                     "backup {label} cannot be recovered to {target_time}, because a restore abandoned its timeline before that time. Choose another backup"
@@ -414,6 +495,20 @@ fn describe_gap(
     Some(failure.map_message(|reason| {
         format!("the WAL has a gap, so the restored data ends at {until}: {reason}. {hint}")
     }))
+}
+
+/// Returns a warning if the restored data has a database that was being dropped.
+fn half_dropped_failure(replay: &WalReplayResult) -> Option<JobFailure> {
+    let names = &replay.half_dropped_databases;
+    if names.is_empty() {
+        return None;
+    }
+    Some(
+        format!(
+            "DROP DATABASE had already begun for {names}. To get that data back, restore to an earlier time"
+        )
+        .into(),
+    )
 }
 
 fn replaces_live_data(fetch: &FetchRequest<'_>) -> bool {

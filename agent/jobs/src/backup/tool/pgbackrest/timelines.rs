@@ -39,6 +39,10 @@ pub(super) fn parse_position(lsn: &str) -> Option<u64> {
     Some(high << 32 | low)
 }
 
+pub(super) fn format_position(position: u64) -> String {
+    format!("{:X}/{:X}", position >> 32, position & 0xFFFF_FFFF)
+}
+
 /// The size of a WAL segment in bytes. `initdb` chooses it, and it is always a power of two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentSize(u64);
@@ -74,6 +78,11 @@ impl SegmentSize {
     /// Returns the start of the segment that contains `position`.
     pub(super) fn segment_start(self, position: u64) -> u64 {
         position - position % self.0
+    }
+
+    /// Returns the start of the segment after the one that contains `position`.
+    pub(super) fn next_segment_start(self, position: u64) -> u64 {
+        self.segment_start(position).saturating_add(self.0)
     }
 }
 
@@ -130,7 +139,7 @@ impl Fork {
 
     fn to_line(&self) -> String {
         let Self { from: WalPoint { timeline, position }, reason } = self;
-        format!("{timeline}\t{:X}/{:X}\t{reason}\n", position >> 32, position & 0xFFFF_FFFF)
+        format!("{timeline}\t{}\t{reason}\n", format_position(*position))
     }
 }
 

@@ -22,7 +22,7 @@ use crate::run::JobRun;
 use crate::time;
 
 /// How far the repository's clock may be behind that of the database's host.
-const MAX_CLOCK_SKEW_S: u64 = 60;
+pub(super) const MAX_CLOCK_SKEW_S: u64 = 60;
 
 /// Supplies a scratch server with the WAL of one timeline history.
 pub(super) struct WalSupplier<'a> {
@@ -163,7 +163,7 @@ impl WalSupplier<'_> {
         }
 
         let message = format!(
-            "the restored data may be missing writes from before the requested time. It ends before a transaction that is dated {}, but was archived by {}, so the clock of the database's host was ahead of the repository's. If only the repository's clock is wrong, nothing is missing. Check the data. A restore with --as and without --at includes all writes, even the later ones",
+            "the restored data may be missing writes from before the requested time. It ends before a transaction that is dated {}, but was archived by {}, so the clock of the database's host was ahead of the repository's. If only the repository's clock is wrong, nothing is missing. A restore with --as and without --at includes all writes, even the later ones",
             time::format_utc(commit_time),
             time::format_utc_ms(archived_at_s.saturating_mul(1000))
         );
