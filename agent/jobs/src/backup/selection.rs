@@ -55,8 +55,8 @@ pub(super) enum RestorePurpose {
 
 /// Selects a snapshot in the repository of `tool`, and compares it with what the other repository offers.
 ///
-/// If the other repository has newer WAL, or a backup that this one has missed, a restore that replaces live
-/// data fails unless the operator has explicitly chosen this repository.
+/// If the other repository may have newer WAL, or has a backup that this one has missed, a restore that
+/// replaces live data fails unless the operator has explicitly chosen this repository.
 pub(super) fn select_for_restore(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,
@@ -83,8 +83,6 @@ pub(super) fn select_for_restore(
     let series = ledger.series(backup);
     let is_first_repository =
         backup.settings.repositories.first().is_some_and(|first| first.location == *location);
-    let needs_newest_writes =
-        (is_first_repository || purpose == RestorePurpose::ReplaceLiveData) && filter.repository.is_none();
 
     for other in tool::tools_for(backup).iter().filter(|other| other.repository().location != *location) {
         let other_location = &other.repository().location;
@@ -105,6 +103,33 @@ pub(super) fn select_for_restore(
             )
             .into());
         }
+        // The other repository is queried first, because the WAL of a running database keeps growing.
+        let mut lacks_newest_writes = false;
+        if point_in_time.is_none() && backup.settings.archives_wal() {
+            let other_end = other.last_wal_segment(&JobRun::for_quick_queries());
+            if other_end.is_none()
+                && purpose == RestorePurpose::ReplaceLiveData
+                && filter.repository.is_none()
+            {
+                return Err(format!(
+                    "{other_location} may have newer writes than {location}, but its WAL cannot be listed. To restore without it, add --repository {location}"
+                )
+                .into());
+            }
+            lacks_newest_writes = other_end.is_some() && other_end > tool.last_wal_segment(run);
+        }
+        if lacks_newest_writes {
+            let problem = format!("{location} is missing the newest writes, which {other_location} has");
+            // Only a repository with a suitable backup can take the place of this one for a separate copy.
+            let is_preferable =
+                purpose == RestorePurpose::ReplaceLiveData || (is_first_repository && alternative.is_ok());
+            if is_preferable && filter.repository.is_none() {
+                return Err(format!("{problem}. To restore without them, add --repository {location}").into());
+            }
+            selected.remarks.push(format!("Warning: {problem}"));
+            continue;
+        }
+
         let alternative = match alternative {
             Ok(alternative) => alternative.snapshot,
             Err(error) => {
@@ -115,13 +140,7 @@ pub(super) fn select_for_restore(
             }
         };
 
-        if point_in_time.is_none() && has_more_wal(other.as_ref(), tool, run) {
-            let problem = format!("{location} is missing the newest writes, which {other_location} has");
-            if needs_newest_writes {
-                return Err(format!("{problem}. To restore without them, add --repository {location}").into());
-            }
-            selected.remarks.push(format!("Warning: {problem}"));
-        } else if alternative.time > selected.snapshot.time
+        if alternative.time > selected.snapshot.time
             && !are_from_same_run(&alternative, &selected.snapshot, &series)
         {
             selected.remarks.push(format!(
@@ -149,14 +168,6 @@ fn missed_backup_ms(
     let is_eligible = time::unix_seconds(from_unix_ms(other.time_ms)) <= wanted_second
         && !series.sizes.is_shrunk(other.time_ms);
     if has_missed_run && is_eligible { Some(other.time_ms) } else { None }
-}
-
-/// Whether the archive of `other` has later WAL than that of `tool`. `other` is queried first, because the
-/// WAL of a running database keeps growing.
-fn has_more_wal(other: &dyn RepositoryTool, tool: &dyn RepositoryTool, run: &JobRun<'_>) -> bool {
-    other
-        .last_wal_segment(&JobRun::for_quick_queries())
-        .is_some_and(|segment| Some(segment) > tool.last_wal_segment(run))
 }
 
 /// Whether both snapshots were made by the latest run of the backup job. A run saves to one repository after
