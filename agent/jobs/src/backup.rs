@@ -44,6 +44,7 @@ pub(crate) mod swap;
 #[cfg(test)]
 pub(crate) mod testing;
 mod tool;
+mod unchecked;
 mod vanished;
 mod verify;
 mod wal_archive;

@@ -109,6 +109,31 @@ fn forged_snapshots_do_not_expire_real_ones_on_an_append_only_server() {
 
 #[test]
 #[ignore = "needs root and restic"]
+fn a_backup_whose_job_is_killed_before_the_check_is_incomplete() {
+    let host = start_host("last = 5", "");
+    let complete_flags = || {
+        let backups: Vec<Value> = serde_json::from_str(&host.palisade("backup list shop --json")).unwrap();
+        backups.iter().map(|backup| backup["complete"] == true).collect::<Vec<_>>()
+    };
+    host.palisade("backup run shop --routine");
+    wrap_restic(&host);
+
+    // The data disappears during the backup, and the job dies before it can notice.
+    host.shell(
+        r#"echo 'mv /run/shop/orders /run/orders; DIR/restic "$@"; kill -KILL $PPID; exit' >/run/before-backup"#,
+    );
+    host.command(PALISADE, "backup run shop --routine").output().unwrap();
+    assert_eq!(complete_flags(), [true, false]);
+    host.palisade("restore shop --as /run/copy --yes");
+    host.shell("grep first /run/copy/run/shop/orders");
+
+    host.shell("rm /run/before-backup; mv /run/orders /run/shop/orders");
+    host.palisade("backup run shop --routine");
+    assert_eq!(complete_flags(), [true, false, true]);
+}
+
+#[test]
+#[ignore = "needs root and restic"]
 fn a_killed_restic_is_not_reported_as_damage() {
     let host = start_host("last = 2", "");
     host.palisade("backup run shop");

@@ -96,6 +96,9 @@ pub(super) struct RepositoryState {
     /// The time spans of failed runs after which the repository could not be listed. Any snapshot from such a
     /// span counts as incomplete.
     pub(super) failed_runs_ms: Vec<RangeInclusive<u64>>,
+    /// When the save began that is still running, or that ended before its snapshot was checked.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) unfinished_save_since_ms: Option<u64>,
     pub(super) holds: RetentionHolds,
     /// The snapshots that failed their latest restore test.
     #[serde(rename = "unproven_ms")]
@@ -324,6 +327,12 @@ impl BackupLedger {
                 snapshot.owner = SnapshotOwner::Own;
             }
             state.annotate(snapshot, &series.sizes);
+        }
+        let state = snapshots.first().and_then(|first| series.repositories.get(&first.repository));
+        let unchecked = state.and_then(|state| state.find_unchecked(&snapshots));
+        if let Some(snapshot) = unchecked.and_then(|index| snapshots.get_mut(index)) {
+            snapshot.complete = false;
+            snapshot.restore_tested = false;
         }
         snapshots.sort_by_key(|snapshot| snapshot.time);
         snapshots

@@ -196,6 +196,11 @@ impl BackupRun<'_> {
         run.report_progress(SAVING_STEP, 0, 0);
         let own: Vec<BackupSnapshot> =
             earlier.iter().filter(|snapshot| snapshot.owner == SnapshotOwner::Own).cloned().collect();
+        let since_ms = self.earliest_snapshot_ms(earlier);
+        // A failure is ignored, because a backup without a record is better than none.
+        drop(BackupLedger::update(backup, None, |ledger| {
+            ledger.begin_save(backup, &tool.repository().location, earlier, since_ms);
+        }));
         let saved = tool.save(&own, run).map_err(|error| {
             self.record_failed_save(tool, earlier, &error);
             self.expire_if_full(tool, earlier, error)
@@ -262,6 +267,7 @@ impl BackupRun<'_> {
         let is_known_repository = !self.unknown_repositories.contains_key(location);
 
         let state = ledger.repository_entry_mut(backup, location);
+        state.unfinished_save_since_ms = None;
         if backup.is_manual {
             state.holds.set(new, RetentionHold::Manual);
         }
@@ -371,6 +377,15 @@ impl BackupRun<'_> {
         error
     }
 
+    /// Returns the earliest date that a snapshot of this run can have. A tool may date its snapshots in whole
+    /// seconds, so the start of the run is rounded down, but not so far that it covers an `earlier` snapshot.
+    fn earliest_snapshot_ms(&self, earlier: &[BackupSnapshot]) -> u64 {
+        let now_ms = time::now_ms();
+        let after_earlier_ms =
+            earlier.iter().map(|snapshot| snapshot.time_ms() + 1).filter(|ms| *ms <= now_ms);
+        after_earlier_ms.fold(self.started_ms / 1000 * 1000, u64::max)
+    }
+
     /// Marks as incomplete whatever a failed tool has written, since it may be listed like any other
     /// snapshot.
     fn record_failed_save(&self, tool: &dyn RepositoryTool, earlier: &[BackupSnapshot], error: &JobError) {
@@ -384,28 +399,34 @@ impl BackupRun<'_> {
         // unmounted.
         let listing = tool.snapshots(&JobRun::for_quick_queries()).ok();
         let Some(snapshots) = listing.filter(|snapshots| !snapshots.is_empty() || earlier.is_empty()) else {
-            // Without a listing, the time span of the run is recorded. A tool may date its snapshots in whole
-            // seconds, so the start is rounded down, but not so far that it covers an earlier snapshot.
-            let after_earlier_ms =
-                earlier.iter().map(|snapshot| snapshot.time_ms() + 1).filter(|ms| *ms <= ended_ms);
-            let started_ms = after_earlier_ms.fold(self.started_ms / 1000 * 1000, u64::max);
+            // Without a listing, the time span of the run is recorded.
+            let started_ms = self.earliest_snapshot_ms(earlier);
             update_ledger(&|ledger| {
                 let state = ledger.repository_entry_mut(self.backup, &tool.repository().location);
                 state.record_failed_run(started_ms..=ended_ms);
+                state.unfinished_save_since_ms = None;
                 state.has_unstored_marks |= earlier.iter().any(|snapshot| snapshot.stored_marks.is_some());
             });
             return;
         };
 
         let known: BTreeSet<_> = earlier.iter().map(|snapshot| (&snapshot.id, snapshot.time)).collect();
+        let mut new_snapshots = Vec::new();
         for snapshot in &snapshots {
             let may_be_from_this_host = snapshot.owner != SnapshotOwner::Manual
                 && snapshot.origin.as_ref().is_none_or(|origin| *origin == self.backup.origin);
             let is_new = !known.contains(&(&snapshot.id, snapshot.time));
             if may_be_from_this_host && is_new && snapshot.complete {
-                update_ledger(&|ledger| ledger.record_incomplete(self.backup, snapshot));
+                new_snapshots.push(snapshot);
             }
         }
+        update_ledger(&|ledger| {
+            for snapshot in &new_snapshots {
+                ledger.record_incomplete(self.backup, snapshot);
+            }
+            ledger.repository_entry_mut(self.backup, &tool.repository().location).unfinished_save_since_ms =
+                None;
+        });
     }
 
     /// Combines the results of all repositories with the warnings of the run.

@@ -123,9 +123,16 @@ fn store_in_repository(
     let ledger = BackupLedger::read(backup);
     let location = &tool.repository().location;
     let mut snapshots = repository::list_snapshots(backup, tool, &ledger, run)?;
+    // An unchecked snapshot may still pass its check on another host, and a stored mark would outlast that.
+    let state = ledger.series(backup).repositories.remove(location).unwrap_or_default();
+    let unchecked = state.find_unchecked(&snapshots).and_then(|index| snapshots.get(index));
+    let unchecked_time = unchecked.map(|snapshot| snapshot.time);
+    let needs_update =
+        |snapshot: &BackupSnapshot| has_unstored_marks(snapshot) && Some(snapshot.time) != unchecked_time;
+
     let mut changes: BTreeMap<SnapshotMarks, Vec<BackupSnapshot>> = BTreeMap::new();
     for snapshot in
-        snapshots.iter().filter(|snapshot| has_unstored_marks(snapshot) && !tool.repository().append_only)
+        snapshots.iter().filter(|snapshot| needs_update(snapshot) && !tool.repository().append_only)
     {
         changes.entry(desired_marks(snapshot)).or_default().push(snapshot.clone());
     }
@@ -136,7 +143,7 @@ fn store_in_repository(
         snapshots = repository::list_snapshots(backup, tool, &ledger, run)?;
     }
 
-    let is_still_pending = !changes.is_empty() && snapshots.iter().any(has_unstored_marks);
+    let is_still_pending = !changes.is_empty() && snapshots.iter().any(needs_update);
     BackupLedger::update(backup, None, |ledger| {
         ledger.repository_entry_mut(backup, location).has_unstored_marks = is_still_pending;
         if backup.workload.is_some() {
