@@ -12,7 +12,9 @@
 mod rules;
 mod save;
 mod start;
+mod uefi_variables;
 
+use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -22,13 +24,12 @@ use palisade_client::guests::{GuestSpec, is_drbd_volume};
 use palisade_core::guest::GuestStateLocation;
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::destroy::{OwnershipCheck, remove_empty_folder};
-use palisade_os::host::is_on_shared_fs;
 use rules::SupersededDomain;
+use uefi_variables::CachedUefiWarning;
 
 use crate::disk_identity::{self, SharedStorage};
 use crate::image_staleness::DiskImage;
 use crate::libvirt::{self, DomainCache};
-use crate::requirements::reading::is_locked;
 use crate::requirements::{GuestHost, passthrough};
 use crate::state::seal::SealStatus;
 use crate::state::{GuestState, LocalGuestState, SHARED_STATE_FOLDER, STATE_FILE, StateClaim, StateReader};
@@ -47,6 +48,7 @@ pub(crate) struct GuestCustody {
     pub(crate) host: Arc<GuestHost>,
     state_reader: StateReader,
     domain_cache: DomainCache,
+    uefi_warning: RefCell<CachedUefiWarning>,
     /// Whether an operator has reviewed the state, so that it is accepted even without a valid seal (the HMAC
     /// that authenticates it).
     pub(crate) is_state_trusted: bool,
@@ -98,6 +100,7 @@ impl GuestCustody {
             host,
             state_reader: StateReader::default(),
             domain_cache: DomainCache::default(),
+            uefi_warning: RefCell::default(),
             is_state_trusted: false,
         }
     }
@@ -359,26 +362,6 @@ impl GuestCustody {
     /// Returns a message if this guest cannot be installed here without harming another guest.
     pub(crate) fn conflict_with_other_guest(&self, guest: &GuestDefinition) -> Option<String> {
         self.name_conflict(guest).or_else(|| self.uefi_variables_conflict(guest))
-    }
-
-    /// Returns a message if another guest on this host runs with this guest's file of UEFI variables. libvirt
-    /// names that file after the guest and keeps it after a rename, so a new guest with the former name gets
-    /// the same path.
-    fn uefi_variables_conflict(&self, guest: &GuestDefinition) -> Option<String> {
-        let path = libvirt::nvram_file(guest)?;
-        // QEMU locks the file, so the other guests have to be read only if there is a lock. A file on shared
-        // storage is never overwritten, and its lock may be that of this guest on another host.
-        let is_shared = || is_on_shared_fs(&path).is_ok_and(|is_shared| is_shared);
-        if libvirt::is_active(self.name()) || is_shared() || !is_locked(&path) {
-            return None;
-        }
-        let other = libvirt::running_definitions()
-            .find(|other| other.name != guest.name && libvirt::nvram_file(other).as_ref() == Some(&path))?;
-        Some(format!(
-            "the VM {} also keeps its UEFI variables in {}. Stop one of the two VMs, copy that file to a new name on its host, and correct `nvram` with `virsh edit`",
-            other.name,
-            path.display()
-        ))
     }
 
     /// Returns a message if another guest on this host already has this guest's name.

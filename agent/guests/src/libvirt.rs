@@ -124,6 +124,16 @@ pub(crate) fn running_definitions() -> impl Iterator<Item = GuestDefinition> {
     files.into_iter().filter_map(|file| running_definition_by_name(file.strip_suffix(".xml")?))
 }
 
+/// Returns the live and persistent definitions of all guests on this host. Unreadable guests are left out.
+pub(crate) fn all_definitions() -> impl Iterator<Item = GuestDefinition> {
+    let files = file::list_names(Path::new(DEFINITIONS_FOLDER)).unwrap_or_default();
+    let persistent = files.into_iter().filter_map(|file| {
+        let xml = fs::read_to_string(definition_file(file.strip_suffix(".xml")?)).ok()?;
+        GuestDefinition::parse(&xml).ok()
+    });
+    running_definitions().chain(persistent)
+}
+
 /// Returns the image files that running guests on this host write to.
 pub(crate) fn images_in_use() -> Vec<PathBuf> {
     let disks = running_definitions().flat_map(|guest| guest.disks).filter(|disk| disk.is_writable);

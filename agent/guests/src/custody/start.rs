@@ -222,7 +222,7 @@ impl GuestCustody {
         self.redefine(&mut saved.state, &guest)?;
         saved.state.needs_snapshot_restore |= !is_defined;
         saved.state.forget_block_jobs();
-        saved.state.install_firmware_files(&guest, &saved.folder, &self.local_state)?;
+        let guest = self.install_firmware_files(&mut saved)?;
         let empty_drives = self.host.drives_to_empty(self.name(), &guest);
         let disks_on_backup = overlay::disks_on_backup(&self.host, &guest);
 
@@ -303,15 +303,11 @@ impl GuestCustody {
     pub(crate) fn define(&mut self) -> Result<SavedGuestState, String> {
         let mut saved = match self.read_saved_state()? {
             Some(saved) if self.local_state.holds_claim(&saved.state)? => saved,
-            Some(saved) => {
+            Some(mut saved) => {
                 self.record_identity(&saved.state)?;
                 self.conflict_with_other_guest(&saved.state.definition()?).map_or(Ok(()), Err)?;
                 self.undefine_outdated(&saved.state)?;
-                saved.state.install_firmware_files(
-                    &saved.state.definition()?,
-                    &saved.folder,
-                    &self.local_state,
-                )?;
+                self.install_firmware_files(&mut saved)?;
                 saved
             }
             None => match Domain::read(self.name())?.and_then(|domain| domain.persistent) {
@@ -328,11 +324,7 @@ impl GuestCustody {
             self.claim(&mut saved)?;
         }
         if !libvirt::is_defined(self.name())? {
-            saved.state.install_firmware_files(
-                &saved.state.definition()?,
-                &saved.folder,
-                &self.local_state,
-            )?;
+            self.install_firmware_files(&mut saved)?;
             saved.state.needs_snapshot_restore = true;
             libvirt::define(&saved.state.definition, &self.local_state.scratch_file())?;
         }

@@ -119,6 +119,7 @@ impl GuestThread {
             warning = custody
                 .host
                 .missing_device_warning(self.name(), &vouched_disks)
+                .or_else(|| custody.uefi_variables_warning(guest))
                 .or_else(|| lock(&self.keeper.dead_links).warning_for(guest));
         }
         let trial_failure =
