@@ -205,6 +205,11 @@ impl<'a> OrderEffect<'a> {
         {
             return routes::status().for_host(host).send(socket);
         }
+        if let Self::Drained(host) = self
+            && let Some(sender_status) = drain::read_status_of_sender(&local_status, host, socket)
+        {
+            return Ok(sender_status);
+        }
         // Fall back to the local status, because a host that enters maintenance stops answering.
         if let Some(source) = self.migration_source(&local_status)
             && source != local_status.host

@@ -4,8 +4,29 @@
 //! A workload that is unmanaged, or that the configuration allows nowhere else, does not keep a drain from
 //! finishing. Any other workload that cannot move leaves the drain stuck.
 
+use std::collections::BTreeSet;
+use std::path::Path;
+
 use super::{EffectProgress, lost_hosts};
+use crate::routes;
 use crate::status::{PinnedTo, Status, WorkloadStatus};
+
+/// Returns the status of a host that is live-migrating a guest to the host `name`. Only the sender knows of
+/// such a migration until the receiver has noticed the guest's process.
+pub(super) fn read_status_of_sender(local_status: &Status, name: &str, socket: &Path) -> Option<Status> {
+    let guests = local_status.workloads.iter().filter(|workload| workload.guest.is_some());
+    let possible_senders: BTreeSet<&String> = guests.flat_map(|guest| &guest.transitioning_hosts).collect();
+    possible_senders
+        .into_iter()
+        .filter(|host| *host != name && local_status.view.contains(host))
+        .filter_map(|host| routes::status().for_host(host).send(socket).ok())
+        .find(|status| status.workloads.iter().any(|workload| is_migrating_to(workload, name)))
+}
+
+fn is_migrating_to(workload: &WorkloadStatus, host: &str) -> bool {
+    let migration = workload.guest.as_ref().and_then(|guest| guest.migration.as_ref());
+    migration.is_some_and(|migration| migration.target_host == host)
+}
 
 pub(super) fn host_progress(status: &Status, name: &str) -> EffectProgress {
     if !status.host_named(name).is_some_and(|host| host.drained) {
@@ -16,6 +37,10 @@ pub(super) fn host_progress(status: &Status, name: &str) -> EffectProgress {
             "{name} is unreachable, and may still run {}",
             host.last_workloads.join(", ")
         ));
+    }
+
+    if let Some(guest) = status.workloads.iter().find(|workload| is_migrating_to(workload, name)) {
+        return EffectProgress::Pending(format!("{} is still migrating to {name}", guest.name));
     }
 
     let mut unmanaged = Vec::new();

@@ -139,6 +139,19 @@ fn a_host_is_drained_when_it_runs_nothing_that_can_leave() {
     );
 }
 
+#[test]
+fn a_host_is_not_drained_while_a_guest_migrates_to_it() {
+    for (target_host, is_done) in [("b", false), ("c", true)] {
+        let mut status = status(&["a"], &["a"]);
+        status.hosts[1].drained = true;
+        let migration =
+            MigrationStatus { target_host: target_host.to_owned(), total_bytes: 0, remaining_bytes: 0 };
+        status.workloads[0].guest =
+            Some(crate::status::GuestStatus { migration: Some(migration), ..Default::default() });
+        assert_eq!(OrderEffect::Drained("b").progress(&status).is_done(), is_done, "{target_host}");
+    }
+}
+
 /// Returns the progress after db has moved from the drained host c to b, where its health check has this
 /// `state`.
 fn progress_with_check(mut effect: OrderEffect<'_>, state: Option<CheckState>) -> EffectProgress {
