@@ -156,6 +156,31 @@ fn safe_1_a_guest_that_vanishes_from_a_peer_is_adopted_if_it_has_arrived_here() 
     }
 }
 
+/// An administrator destroys the guest during its migration, and starts it again on this host.
+#[test]
+fn safe_1_the_source_polls_a_guest_that_has_not_arrived_before_it_releases_it() {
+    let mut bench = with_guest_on_b();
+    run_with_idle_peers(&mut bench, 300);
+    report_state(&mut bench, WorkloadRunState::Running);
+    run_with_idle_peers(&mut bench, 300);
+    let order = OrderRequest::Move {
+        workload: VM,
+        target_host: HostId::new(1),
+        reason: "a new board".to_owned(),
+        ordered_by: "root".to_owned(),
+    };
+    bench.engine.handle_request(order, Time(bench.now)).unwrap();
+    run_with_idle_peers(&mut bench, 300);
+    take_guest_actions(&mut bench);
+    bench.engine.handle_workload_report(VM, WorkloadReport::Stopped, Time(bench.now));
+    run_with_idle_peers(&mut bench, 20_000);
+    assert!(bench.last_heartbeat().busy_workloads.contains(VM));
+    assert_eq!(take_guest_actions(&mut bench), [WorkloadAction::PollState]);
+    report_state(&mut bench, WorkloadRunState::Running);
+    run_with_idle_peers(&mut bench, 300);
+    assert!(bench.last_heartbeat().is_running(VM));
+}
+
 /// Either the guest has migrated here and b has not noticed yet, or a person has started a second instance.
 #[test]
 fn safe_1_a_guest_that_runs_on_two_hosts_is_killed_where_it_appeared_later() {
