@@ -203,6 +203,22 @@ fn safe_1_a_guest_that_runs_on_two_hosts_is_killed_where_it_appeared_later() {
     }
 }
 
+/// An administrator moves the guest with `virsh save` on this host and `virsh restore` on b.
+#[test]
+fn a_saved_guest_is_released_when_another_host_runs_it() {
+    let mut bench = with_guest_on_b();
+    run_with_idle_peers(&mut bench, 300);
+    report_state(&mut bench, WorkloadRunState::Running);
+    let saved = WorkloadReport::Guest(GuestReport::Condition(GuestCondition::SavedToFile));
+    bench.engine.handle_workload_report(VM, saved, Time(bench.now));
+    take_guest_actions(&mut bench);
+    run_with_idle_peers(&mut bench, 1_000);
+    assert!(bench.last_heartbeat().is_running(VM));
+    run_with_guest_on_b(&mut bench, 300);
+    assert_eq!(take_guest_actions(&mut bench).last(), Some(&WorkloadAction::Kill));
+    assert!(!bench.last_heartbeat().is_running(VM));
+}
+
 #[test]
 fn repeated_migrations_do_not_count_as_failures() {
     let mut bench = with_guest_on_b();

@@ -21,7 +21,7 @@ use super::migration::{FailedMove, LiveMigration};
 use crate::action::WorkloadAction;
 use crate::engine::Engine;
 use crate::guest::{GuestCondition, GuestReading, GuestReport};
-use crate::record::{AlarmCode, WorkloadChangeReason};
+use crate::record::{AlarmCode, WorkloadChangeReason, WorkloadState};
 use crate::status::{GuestStatus, MigrationStatus};
 use palisade_config::Workload;
 use palisade_config::part::Libvirt;
@@ -368,6 +368,7 @@ impl Engine {
         // Calculating the memory left visits every workload, so it is done at most once, and only if needed.
         let memory_left = OnceCell::new();
         for workload in ids.into_iter().filter_map(|id| cluster.workload(id)) {
+            self.release_guest_restored_elsewhere(workload.id);
             self.supervise_paused_guest(workload);
             self.update_guest_memory_alarm(workload, &memory_left);
             self.track_migration(workload);
@@ -394,6 +395,21 @@ impl Engine {
             "guest {name} waits for memory: {host} has too little left for its {needed_mib} MiB. Stop a less important VM. To overcommit memory, set `memory` for the host or the workload"
         );
         self.alarms.raise(&mut self.actions, alarm, message);
+    }
+
+    /// Gives up a guest that was saved to a file here, and now runs on another host. Otherwise that host
+    /// would kill the only instance as a duplicate, although the saved memory no longer matches the disks.
+    fn release_guest_restored_elsewhere(&mut self, id: WorkloadId) {
+        let pause = self.guest(id).and_then(|guest| guest.pause.as_ref());
+        if pause.is_some_and(|pause| pause.cause == GuestCondition::SavedToFile)
+            && self.workloads.is_running_locally(id)
+            && let Some(host) = self.other_host_running(id)
+        {
+            let detail = format!("the guest was saved by hand, and now runs on {}", self.host_name(host));
+            self.record_workload_state(id, WorkloadState::Stopping, detail, None);
+            // The guest has no process here. Unlike a kill, a stop would resume the guest first.
+            self.kill_workload(id);
+        }
     }
 
     /// Describes why a guest on this host is paused, and how to resume it. Returns `None` if it is not
