@@ -6,14 +6,18 @@
 
 use std::collections::BTreeMap;
 
-use palisade_client::notices::{Notice, NoticeProblem, Notices};
+use palisade_client::notices::{Notice, NoticeProblem, Notices, NotifyEvent};
 use palisade_config::NotifyChannel;
 
 use super::delivery_schedule;
 use super::incidents::{self, ObservedProblem, workload_down_key};
+use super::problems::GAP_KEY_PREFIX;
 
 /// A problem is resolved once it has been absent for this long.
 const RESOLVE_DELAY_MS: u64 = 10_000;
+/// A coverage gap must be absent for longer, because a spare host that has returned needs about 25 s to
+/// notice a dead VLAN again.
+const GAP_RESOLVE_DELAY_MS: u64 = 45_000;
 
 /// A problem that exists now, and is reported if it lasts for `hold_ms`.
 pub(super) struct ProblemCandidate {
@@ -121,8 +125,15 @@ impl ProblemDebouncer {
             };
 
             if problem.down_workloads.is_empty() {
+                // An alarm can change under the same key, as when a UPS with a worn battery loses mains power.
+                let has_lasting_summary = problem.event == NotifyEvent::Alarm
+                    && record_and_check_age(format!(
+                        "{}\n{}",
+                        problem.key,
+                        incidents::without_numbers(&problem.summary)
+                    ));
                 if record_and_check_age(problem.key.clone()) {
-                    changes.other_problems.push(problem.clone());
+                    changes.other_problems.push(ObservedProblem { has_lasting_summary, ..problem.clone() });
                 }
                 continue;
             }
@@ -173,7 +184,7 @@ impl ProblemDebouncer {
         }
         self.absent_since_ms
             .iter()
-            .filter(|(_, since_ms)| now_ms - **since_ms >= RESOLVE_DELAY_MS)
+            .filter(|(key, since_ms)| now_ms - **since_ms >= resolve_delay_ms(key))
             .map(|(key, _)| key.clone())
             .collect()
     }
@@ -216,6 +227,10 @@ impl ProblemDebouncer {
         }
         due_channels
     }
+}
+
+fn resolve_delay_ms(key: &str) -> u64 {
+    if key.starts_with(GAP_KEY_PREFIX) { GAP_RESOLVE_DELAY_MS } else { RESOLVE_DELAY_MS }
 }
 
 impl MessageKey {

@@ -44,6 +44,8 @@ pub(super) struct ObservedProblem {
     pub(super) down_workloads: Vec<String>,
     /// The id of the host that reports this problem about itself.
     pub(super) affected_host_id: Option<u8>,
+    /// Whether `summary` has been the same for long enough to replace the summary of an open problem.
+    pub(super) has_lasting_summary: bool,
 }
 
 impl ObservedProblem {
@@ -56,6 +58,7 @@ impl ObservedProblem {
             has_remedy: false,
             down_workloads: Vec::new(),
             affected_host_id: None,
+            has_lasting_summary: false,
         }
     }
 
@@ -211,8 +214,7 @@ pub(super) fn add_problem(notices: &mut Notices, observed: &ObservedProblem, now
     true
 }
 
-/// Looks for an entry for `observed` in `notice`, and reopens it or adds a remedy to it. Returns whether
-/// there is one.
+/// Looks for an entry for `observed` in `notice`, and reopens or updates it. Returns whether there is one.
 fn update_existing_problem(notice: &mut Notice, observed: &ObservedProblem, now_ms: u64) -> bool {
     let is_recent_incident = !notice.is_one_off_message && has_changed_recently(notice, now_ms);
     let is_same_problem = |problem: &&mut NoticeProblem| {
@@ -231,7 +233,9 @@ fn update_existing_problem(notice: &mut Notice, observed: &ObservedProblem, now_
     let has_returned = problem.is_over;
     // The remedy is often known only after the first message.
     let has_new_remedy = observed.has_remedy && !problem.has_remedy;
-    if !has_returned && !has_new_remedy {
+    let has_changed = observed.has_lasting_summary
+        && without_numbers(&observed.summary) != without_numbers(&problem.description);
+    if !has_returned && !has_new_remedy && !has_changed {
         return true;
     }
 
@@ -248,6 +252,11 @@ fn update_existing_problem(notice: &mut Notice, observed: &ObservedProblem, now_
         }
     }
     true
+}
+
+/// Returns a summary without its numbers, because a new reading or a growing age is not worth a message.
+pub(super) fn without_numbers(summary: &str) -> String {
+    summary.replace(|character: char| character.is_ascii_digit() || character == '.', "")
 }
 
 fn has_changed_recently(notice: &Notice, now_ms: u64) -> bool {
@@ -403,8 +412,9 @@ pub(super) fn is_urgent(event: NotifyEvent) -> bool {
 }
 
 pub(super) fn new_notice_problem(observed: &ObservedProblem, revision: u32) -> NoticeProblem {
-    let ObservedProblem { key, event, summary, details, has_remedy, down_workloads, affected_host_id } =
-        observed.clone();
+    let ObservedProblem {
+        key, event, summary, details, has_remedy, down_workloads, affected_host_id, ..
+    } = observed.clone();
     NoticeProblem {
         key,
         event,

@@ -35,6 +35,8 @@ const TRANSITION_DELAY: Duration = Duration::from_secs(300);
 const FENCE_RECOVERY_DELAY: Duration = Duration::from_secs(900);
 /// The key for a host that is not a member is this prefix, followed by the host's name.
 pub(super) const MISSING_KEY_PREFIX: &str = "missing ";
+/// The key for a coverage gap is this prefix, followed by the gap's cause, a space, and its first workload.
+pub(super) const GAP_KEY_PREFIX: &str = "uncovered ";
 
 /// The result of one poll of the cluster.
 #[derive(Default)]
@@ -180,7 +182,7 @@ fn to_observed_problem(problem: &Problem, status: &Status) -> ObservedProblem {
         ProblemTopic::CoverageGap(cause, workloads) => {
             let first_workload = workloads.first().map_or("", String::as_str);
             cluster_problem(
-                format!("uncovered {} {first_workload}", serde_json::json!(cause)),
+                format!("{GAP_KEY_PREFIX}{} {first_workload}", serde_json::json!(cause)),
                 NotifyEvent::Alarm,
             )
         }

@@ -2,15 +2,17 @@
 //!
 //! A problem also disappears from view when the only host that knows about it reboots or does not answer,
 //! when it is listed under another problem, or when a broken service has been restarted and has not failed
-//! its check yet. Operators must not be told that such a problem is over.
+//! its check yet. A coverage gap disappears when its damaged spare host leaves, although the workload is no
+//! safer. Operators must not be told that such a problem is over.
 
 use std::collections::BTreeSet;
 
 use palisade_client::Status;
 use palisade_client::notices::{NoticeProblem, Notices};
-use palisade_client::status::WorkloadStatus;
+use palisade_client::status::{CoverageGap, CoverageGapCause, WorkloadStatus};
 
 use super::incidents;
+use super::problems::GAP_KEY_PREFIX;
 
 /// What one poll has learned about the cluster, apart from the problems to report.
 #[derive(Default)]
@@ -28,6 +30,12 @@ impl RecoveryEvidence {
         let Some(local_status) = self.statuses.first() else { return false };
         if let Some(workload) = workload {
             return self.has_outage_ended(workload, local_status);
+        }
+        if let Some(gap) = problem.key.strip_prefix(GAP_KEY_PREFIX) {
+            let first_workload = gap.split_once(' ').map_or("", |(_, name)| name);
+            if !is_failover_covered(first_workload, local_status) {
+                return false;
+            }
         }
         !self.consequence_keys.contains(&problem.key)
             && affected_host(problem, local_status).is_none_or(|host| self.status_of(host).is_some())
@@ -48,6 +56,26 @@ impl RecoveryEvidence {
     fn status_of(&self, host: &str) -> Option<&Status> {
         self.statuses.iter().find(|status| status.host == host)
     }
+}
+
+/// Whether there is a current forecast, and it has no gap of any cause for the workload `name`. The name is
+/// empty for a gap that concerns all workloads.
+fn is_failover_covered(name: &str, status: &Status) -> bool {
+    let Some(coverage) = &status.coverage else { return true };
+    if coverage.age_ms.is_none() {
+        return false;
+    }
+    let Some(workload) = status.workload_named(name) else { return true };
+
+    // The forecast has no details about the workload if a member has not answered, or if the absence of a host
+    // would leave the others without quorum.
+    let is_any_host_absent = status.view.len() < status.hosts.len();
+    let may_concern_workload = |gap: &CoverageGap| {
+        gap.workloads.contains(&workload.name)
+            || gap.cause == CoverageGapCause::MemberUnreported
+            || (gap.cause == CoverageGapCause::NoQuorum && is_any_host_absent)
+    };
+    !workload.is_down() && !coverage.gaps.iter().any(may_concern_workload)
 }
 
 /// Returns the hosts whose statuses are needed to resolve the open problems in `notices`.
@@ -72,7 +100,7 @@ fn affected_host<'a>(problem: &NoticeProblem, status: &'a Status) -> Option<&'a 
 #[cfg(test)]
 mod tests {
     use palisade_client::notices::NotifyEvent;
-    use palisade_client::status::{CheckState, CheckStatus, HostStatus};
+    use palisade_client::status::{CheckState, CheckStatus, FailoverCoverage, HostStatus};
 
     use super::*;
     use crate::notify::incidents::ObservedProblem;
@@ -121,6 +149,27 @@ mod tests {
         assert!(evidence.shows_recovery(&failed_bmc, None));
         evidence.consequence_keys.insert("bmc".to_owned());
         assert!(!evidence.shows_recovery(&failed_bmc, None));
+    }
+
+    #[test]
+    fn a_coverage_gap_lasts_until_its_workload_could_fail_over() {
+        let dead_vlan = problem("uncovered \"workload\" db", None);
+        let has_ended = |age_ms, gaps| {
+            let mut status = status("a");
+            status.view = vec!["a".to_owned(), "b".to_owned()];
+            status.coverage = Some(FailoverCoverage { age_ms, gaps, ..FailoverCoverage::default() });
+            evidence(vec![status]).shows_recovery(&dead_vlan, None)
+        };
+        let no_spare_host = |workload: &str| CoverageGap {
+            cause: CoverageGapCause::NoCapacity,
+            hosts: vec!["b".to_owned()],
+            workloads: vec![workload.to_owned()],
+            reasons: Vec::new(),
+        };
+        assert!(!has_ended(None, Vec::new()));
+        assert!(!has_ended(Some(0), vec![no_spare_host("db")]));
+        assert!(has_ended(Some(0), vec![no_spare_host("web")]));
+        assert!(has_ended(Some(0), Vec::new()));
     }
 
     #[test]

@@ -45,6 +45,34 @@ fn changes_are_pending_only_while_a_problem_is_about_to_start_or_end() {
     }
 }
 
+#[test]
+fn an_alarm_that_changes_for_long_enough_causes_an_update() {
+    let mut simulation = Simulation::new("", [SendBehaviour::Works; 3]);
+    for (seconds, summary, message_count) in [
+        (60, "replace the battery, 99 % charged", 1),
+        (60, "replace the battery, 100 % charged", 1),
+        (1, "on battery", 1),
+        (60, "replace the battery, 98 % charged", 1),
+        (60, "on battery", 2),
+    ] {
+        simulation
+            .run_with_problems(seconds, &[ObservedProblem::new("ups", NotifyEvent::Alarm, summary, "")]);
+        assert_eq!(simulation.sent.len(), message_count, "{summary}");
+    }
+}
+
+#[test]
+fn a_coverage_gap_stays_open_while_a_spare_host_repeats_its_checks() {
+    let gap = ["!uncovered \"workload\" db"];
+    let mut simulation = Simulation::new("", [SendBehaviour::Works; 3]);
+    simulation.run_for(60, &gap);
+    simulation.run_for(30, &[]);
+    simulation.run_for(60, &gap);
+    assert_eq!(simulation.sent.len(), 1);
+    simulation.run_for(60, &[]);
+    assert_eq!(simulation.sent.len(), 2);
+}
+
 /// How a host's attempts to send turn out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SendBehaviour {
@@ -99,9 +127,13 @@ impl Simulation {
             }
         };
         let problems: Vec<ObservedProblem> = causes.iter().map(to_problem).collect();
+        self.run_with_problems(seconds, &problems);
+    }
+
+    fn run_with_problems(&mut self, seconds: u64, problems: &[ObservedProblem]) {
         for _ in 0..seconds {
             for host in 0..3 {
-                self.poll(host, &problems);
+                self.poll(host, problems);
             }
             let now_ms = self.second * 1000;
             for (_, host, notice) in self.attempts.extract_if(.., |(end, ..)| *end <= self.second) {
