@@ -169,7 +169,7 @@ impl Evacuation<'_> {
                 rejections.push(format!("{name} has no link on {}", link.reading.name));
             } else if let Some(reason) = self.rejection_reason(host, workloads) {
                 rejections.push(format!("{name} {reason}"));
-            } else if let Some(warning) = self.start_warning_on(name, workloads) {
+            } else if let Some(warning) = self.prohibitive_warning_on(name, workloads) {
                 rejections.push(format!("{name} may be unable to run it ({warning})"));
             } else {
                 targets.push(name.clone());
@@ -179,7 +179,8 @@ impl Evacuation<'_> {
         targets.sort_by_key(|name| {
             let is_at_other_site = self.status.site_of(name) != self.status.site_of(&self.status.host);
             let has_findings = self.reports_of(name).iter().any(PartReport::affects_placement);
-            (is_at_other_site, has_findings)
+            let has_warning = self.start_warnings_on(name, workloads).next().is_some();
+            (has_warning, is_at_other_site, has_findings)
         });
         if !targets.is_empty() {
             Ok(targets)
@@ -202,14 +203,37 @@ impl Evacuation<'_> {
         self.reports_of(host).iter().find(|report| report.may_break_network() && !is_down_locally(report))
     }
 
-    /// Returns the warning of `host` that one of `workloads` may not work there.
-    fn start_warning_on(&self, host: &str, workloads: &[&Workload]) -> Option<&str> {
+    /// Returns a warning of `host` that is reason enough to keep `workloads` on the failing host.
+    ///
+    /// A workload that was found running may have started despite the same warning, which then never ends. So
+    /// its move is tried: if the start fails, the workload returns. A start does not reveal a silent network,
+    /// however.
+    fn prohibitive_warning_on(&self, host: &str, workloads: &[&Workload]) -> Option<&str> {
         // If the local host has lost a link, it may be the reason why `host` gets no answer from the service.
         if self.reports_of(&self.status.host).iter().any(PartReport::may_break_network) {
             return None;
         }
         let target = &self.members.get(host)?.status;
-        workloads.iter().find_map(|workload| warning_against_move(&workload.name, self.status, target))
+        let is_prohibitive = |name: &str| {
+            target.workload_named(name).is_some_and(|state| state.has_silent_network)
+                || self.status.workload_named(name).is_some_and(|state| !state.was_found_running)
+        };
+        self.start_warnings_on(host, workloads)
+            .find(|(name, _)| is_prohibitive(name))
+            .map(|(_, warning)| warning)
+    }
+
+    /// Returns the names of the `workloads` that may not work on `host`, each with that host's warning.
+    fn start_warnings_on<'w>(
+        &self,
+        host: &str,
+        workloads: &[&'w Workload],
+    ) -> impl Iterator<Item = (&'w str, &str)> {
+        let member = self.members.get(host);
+        workloads.iter().filter_map(move |workload| {
+            let warning = warning_against_move(&workload.name, self.status, &member?.status)?;
+            Some((workload.name.as_str(), warning))
+        })
     }
 
     /// Returns why `host` cannot take `workloads`, as the words that follow the host's name in a sentence.
@@ -273,6 +297,7 @@ mod tests {
     /// host:
     /// - `o`: healthy
     /// - `d`: healthy, but warns that a start may fail
+    /// - `s`: like `d`, because its network is silent
     /// - `p`: no spare power supply
     /// - `m`: about to fail because of its memory
     /// - `u`: like `m`, but not confirmed yet
@@ -318,7 +343,7 @@ mod tests {
         change(&mut status);
         let reports_for = |letter| {
             let (group, state) = match letter {
-                'o' | 'd' => (PartGroup::Power, PartHealth::Ok),
+                'o' | 'd' | 's' => (PartGroup::Power, PartHealth::Ok),
                 'p' => (PartGroup::Power, PartHealth::Fault),
                 'l' => (PartGroup::Network, PartHealth::Fault),
                 'm' | 'u' | 'L' => (PartGroup::Memory, PartHealth::HostFailing),
@@ -342,7 +367,8 @@ mod tests {
         };
         let member_for = |letter| {
             let mut status = status.clone();
-            if letter == 'd' {
+            if "ds".contains(letter) {
+                status.workloads[0].has_silent_network = letter == 's';
                 status.workloads[0].start_warning = Some("no VLAN".to_owned());
             }
             MemberReport { parts: reports_for(letter), status }
@@ -388,6 +414,17 @@ mod tests {
         let has_started_despite_warning =
             |status: &mut Status| status.workloads[0].warning_before_start = Some("no VLAN".to_owned());
         assert_eq!(describe_moves("md", SYSTEMD_WORKLOAD, has_started_despite_warning), "b");
+    }
+
+    #[test]
+    fn a_workload_that_was_found_running_tries_a_host_in_doubt_last() {
+        let found_running = |status: &mut Status| status.workloads[0].was_found_running = true;
+        assert_eq!(describe_moves("md", SYSTEMD_WORKLOAD, found_running), "b");
+        assert_eq!(describe_moves("mdp", SYSTEMD_WORKLOAD, found_running), "cb");
+        assert_eq!(
+            describe_moves("ms", SYSTEMD_WORKLOAD, found_running),
+            "b may be unable to run it (no VLAN)"
+        );
     }
 
     #[test]

@@ -449,6 +449,8 @@ impl Engine {
             // The engine does not have the facts for the remaining fields.
             start_warning: None,
             warning_before_start: None,
+            has_silent_network: false,
+            was_found_running: false,
             down_for_ms: None,
             running_for_ms: None,
             killed_ago_ms: None,

@@ -73,6 +73,13 @@ pub struct WorkloadStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "doubt_before_start")]
     pub warning_before_start: Option<String>,
+    /// Whether `start_warning` reports that the reporting host gets no answer from a virtual IP.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_silent_network: bool,
+    /// Whether the workload runs on the reporting host, but was started before the agent managed it. It is
+    /// then unknown which warnings are harmless.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_found_running: bool,
     /// The restriction on where the workload may run, if the configuration limits it to a single host or a
     /// single site.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -74,6 +74,8 @@ impl Agent {
             let warnings = self.start_warnings.get(&WorkloadId(workload.id)).cloned().unwrap_or_default();
             workload.start_warning = warnings.current;
             workload.warning_before_start = warnings.before_start;
+            workload.was_found_running =
+                warnings.was_found_running && workload.running_host() == Some(&status.host);
         }
         self.addresses.traffic.sync_with_status(&self.cluster, status);
         status.coverage = Some(self.current_coverage(status, now).unwrap_or_default());

@@ -94,6 +94,9 @@ pub(crate) struct StartDoubts {
     /// The doubt that existed when the workload was last stopped on this host. If the workload has started
     /// since, this doubt has proved harmless.
     pub(crate) before_start: Option<String>,
+    /// Whether the workload runs here although the agent has not started it. Its doubts could then not be
+    /// checked before its start.
+    pub(crate) was_found_running: bool,
 }
 
 /// Whether a workload, or one of those in its `start_after`, is running on this host.
@@ -158,6 +161,21 @@ impl CanStartCache {
         workload.start_after.is_empty() && (has_doubt || port::check(workload) != CanStart::Yes)
     }
 
+    /// Notes that the agent is starting the workload. From then on, the file with its doubt exists, even if it
+    /// is empty.
+    pub(super) fn note_start(&self, workload: &Workload) {
+        let path = self.doubt_path(workload);
+        if !path.exists() {
+            save_doubt(&path, None);
+        }
+    }
+
+    /// The doubt from before the start is kept in a file, because the agent may restart while the workload
+    /// runs.
+    fn doubt_path(&self, workload: &Workload) -> PathBuf {
+        self.run_dir.join(format!("doubt-{}", workload.name))
+    }
+
     /// Stores the result of a check, and reports what has changed.
     pub(super) fn update(
         &mut self,
@@ -170,9 +188,7 @@ impl CanStartCache {
             Some(reason) => CanStart::No(reason.clone()),
             None => can_start,
         };
-        // The doubt from before the start is kept in a file, because the agent may restart while the workload
-        // runs.
-        let path = self.run_dir.join(format!("doubt-{}", workload.name));
+        let path = self.doubt_path(workload);
         let previous = self.results_by_workload.remove(&id);
         let is_first_result = previous.is_none();
         let (old_can_start, old_doubts) = previous.unwrap_or_else(|| (CanStart::Yes, load_doubts(&path)));
@@ -184,15 +200,11 @@ impl CanStartCache {
             activity == LocalActivity::Stopped
         };
         let before_start = if should_save_doubt { current.clone() } else { old_doubts.before_start.clone() };
-        let doubts = StartDoubts { current, before_start };
-        if doubts.before_start != old_doubts.before_start {
-            let text = doubts.before_start.as_deref().unwrap_or_default();
-            if let Err(error) =
-                file::replace(&path, text.as_bytes(), FileAccess::Private, Durability::ProcessCrash)
-            {
-                tracing::warn!("{}: {error}", path.display());
-            }
+        if before_start != old_doubts.before_start {
+            save_doubt(&path, before_start.as_deref());
         }
+        let was_found_running = activity != LocalActivity::Stopped && !path.exists();
+        let doubts = StartDoubts { current, before_start, was_found_running };
 
         let mut reports = Vec::new();
         if can_start.missing_reason() != old_can_start.missing_reason() {
@@ -211,7 +223,14 @@ impl CanStartCache {
 /// the cluster forgets that the doubt was harmless, and raises an alarm if another host has the same doubt.
 fn load_doubts(path: &Path) -> StartDoubts {
     let before_start = std::fs::read_to_string(path).ok().filter(|text| !text.is_empty());
-    StartDoubts { current: None, before_start }
+    StartDoubts { before_start, ..StartDoubts::default() }
+}
+
+fn save_doubt(path: &Path, doubt: Option<&str>) {
+    let text = doubt.unwrap_or_default();
+    if let Err(error) = file::replace(path, text.as_bytes(), FileAccess::Private, Durability::ProcessCrash) {
+        tracing::warn!("{}: {error}", path.display());
+    }
 }
 
 /// Whether a doubt about this workload can be a false alarm. An earlier workload or part may provide what is
@@ -293,7 +312,7 @@ mod tests {
         let mut cache = CanStartCache::new(dir.path());
         assert_eq!(
             doubts_of(cache.update(db, CanStart::Yes, LocalActivity::Unknown)),
-            Some(StartDoubts { current: None, before_start: Some(reason) })
+            Some(StartDoubts { before_start: Some(reason), ..StartDoubts::default() })
         );
         assert_eq!(doubts_of(cache.update(db, CanStart::Yes, LocalActivity::Running)), None);
         assert_eq!(
@@ -302,5 +321,18 @@ mod tests {
         );
         let running = cache.update(db, CanStart::Doubtful("it went away".to_owned()), LocalActivity::Running);
         assert_eq!(doubts_of(running).unwrap().before_start, None);
+    }
+
+    #[test]
+    fn a_workload_counts_as_found_running_until_the_agent_starts_it() {
+        let db = &workload("systemd = \"db.service\"");
+        let dir = TempDir::new();
+        let was_found_running = || {
+            let reports = CanStartCache::new(dir.path()).update(db, CanStart::Yes, LocalActivity::Running);
+            doubts_of(reports).unwrap().was_found_running
+        };
+        assert!(was_found_running());
+        CanStartCache::new(dir.path()).note_start(db);
+        assert!(!was_found_running());
     }
 }

@@ -87,6 +87,7 @@ impl TrafficMonitor {
                     let warnings: Vec<String> =
                         reported.start_warning.take().into_iter().chain([warning]).collect();
                     reported.start_warning = Some(warnings.join("; "));
+                    reported.has_silent_network = true;
                 }
             }
         }
