@@ -17,6 +17,7 @@ pub(crate) mod clock;
 mod config_watch;
 mod confirmation;
 mod dispatch;
+mod doubts;
 mod forecast;
 mod housekeeping;
 mod incident_timing;
@@ -54,6 +55,7 @@ use palisade_core::persisted::StartupDecision;
 use palisade_core::{Engine, EngineInput};
 use palisade_devices::SendDeadline;
 use palisade_os::config_file;
+use palisade_proto::message::WorkloadDoubts;
 use palisade_proto::{Time, WorkloadId};
 use tokio::sync::{mpsc, oneshot};
 
@@ -276,6 +278,7 @@ fn start_and_run(config_path: &Path, watchdog_fd: Option<OwnedFd>) -> Result<Exi
             missing_privilege_alarms,
             not_installed_alarms: Vec::new(),
             start_warnings: BTreeMap::new(),
+            reported_doubts: WorkloadDoubts::default(),
             last_forecast: None,
             replica_details: BTreeMap::new(),
             has_replica_lag_alarm: false,
@@ -383,6 +386,8 @@ struct Agent {
     /// For each workload, the reasons why it might fail to start on this host. `palisade status` shows them
     /// as warnings.
     start_warnings: BTreeMap<WorkloadId, StartDoubts>,
+    /// The doubts that were last reported to the engine.
+    reported_doubts: WorkloadDoubts,
     last_forecast: Option<forecast::LastForecast>,
     /// The latest report about this host's replica of each workload's data, and when the report arrived.
     replica_details: BTreeMap<WorkloadId, (ReplicaDetails, Time)>,

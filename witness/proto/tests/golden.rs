@@ -6,6 +6,7 @@
 use palisade_proto::message::{
     AdminOrders, DesiredWorkloads, HealthClass, HeartbeatEcho, HostMaintenance, MemberPresence,
     NeighbourInfo, PendingPowerOffs, Placement, StorageLossNotice, UnmanagedWorkload, VoteGrant,
+    WorkloadDoubts,
 };
 use palisade_proto::replication::{
     NoticeAge, ReplicaMigration, ReplicaNotice, ReplicaState, SuccessorSet, SyncSet,
@@ -211,6 +212,24 @@ fn a_heartbeat_of_version_15_matches_its_golden_file() {
         &Heartbeat { storage_loss, ..member_heartbeat() },
         include_str!("golden/heartbeat-storage-loss.hex"),
     );
+}
+
+#[test]
+fn a_heartbeat_of_version_16_matches_its_golden_file() {
+    let doubts = WorkloadDoubts {
+        all: [WorkloadId(0), WorkloadId(65)].into_iter().collect(),
+        silent_network: [WorkloadId(65)].into_iter().collect(),
+    };
+    check_heartbeat(&Heartbeat { doubts, ..member_heartbeat() }, include_str!("golden/heartbeat-doubts.hex"));
+}
+
+#[test]
+fn doubts_are_left_out_of_a_heartbeat_that_has_no_room_for_them() {
+    let doubts = WorkloadDoubts { all: [WorkloadId(0)].into_iter().collect(), ..WorkloadDoubts::default() };
+    let without_doubts = parse_golden(include_str!("golden/heartbeat.hex"));
+    let mut out = vec![0; without_doubts.len() + 1];
+    let len = encode_heartbeat(&Heartbeat { doubts, ..member_heartbeat() }, &mut out).unwrap();
+    assert_eq!(out[..len], without_doubts);
 }
 
 #[test]

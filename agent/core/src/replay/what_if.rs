@@ -219,6 +219,7 @@ impl EnginePair {
             | EngineInput::SilentLinks(..)
             | EngineInput::ExternalAlarms(_)
             | EngineInput::AboutToFail(_)
+            | EngineInput::Doubts(_)
             | EngineInput::OwnNeighbourInfo(_)
             | EngineInput::GuestMemory(_)
             | EngineInput::DisksFlushed(_)

@@ -25,6 +25,7 @@ mod cold_start;
 mod common;
 mod counterexamples;
 mod disturbances;
+mod doubts;
 mod drills;
 mod executing_host;
 mod fences;

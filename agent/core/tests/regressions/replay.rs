@@ -356,6 +356,7 @@ fn every_input() -> Vec<EngineInput> {
         EngineInput::SilentLinks(host, 0b10),
         EngineInput::ExternalAlarms(true),
         EngineInput::AboutToFail(true),
+        EngineInput::Doubts(Default::default()),
     ]
 }
 

@@ -55,6 +55,11 @@ impl Agent {
             // As a side effect, building the status records which alarms and outages have begun or ended.
             let status = self.status(now);
             self.incident_timing.forget_resolved(&status);
+            let doubts = super::doubts::updated_doubts(&self.reported_doubts, &status);
+            if doubts != self.reported_doubts {
+                self.reported_doubts = doubts;
+                self.queue_engine_input(EngineInput::Doubts(doubts));
+            }
         }
         if self.io_senders.telemetry.is_some()
             && now_us.saturating_sub(self.state_published_us) >= REPORT_INTERVAL_US

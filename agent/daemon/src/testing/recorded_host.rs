@@ -200,6 +200,7 @@ impl RecordedHost {
             notice_ages: Default::default(),
             pending_power_offs: Default::default(),
             storage_loss: Default::default(),
+            doubts: Default::default(),
         }
     }
 

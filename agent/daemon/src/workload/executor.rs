@@ -453,11 +453,13 @@ impl WorkloadExecutor {
         self.task_count += 1;
         let number = self.task_count;
         let hung_part_index = if task.is_read_only() { None } else { entry.hung_part_index.take() };
-        let needs_pre_start_check = task == WorkloadTask::Order(WorkloadAction::Start)
-            && self
-                .cluster
-                .workload(id)
-                .is_some_and(|workload| self.can_start.needs_pre_start_check(workload));
+        let mut needs_pre_start_check = false;
+        if task == WorkloadTask::Order(WorkloadAction::Start)
+            && let Some(workload) = self.cluster.workload(id)
+        {
+            needs_pre_start_check = self.can_start.needs_pre_start_check(workload);
+            self.can_start.note_start(workload);
+        }
         let may_race_with_boot = is_poll
             && !entry.was_state_read
             && self.autostart.may_autostart(id)

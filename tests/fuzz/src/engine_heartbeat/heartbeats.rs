@@ -91,6 +91,7 @@ pub(super) fn mutated_heartbeat(harness: &EngineHarness, bytes: &mut FuzzInput<'
         notice_ages: Default::default(),
         pending_power_offs: Default::default(),
         storage_loss: Default::default(),
+        doubts: Default::default(),
     };
     for _ in 0..bytes.read_u8() % 8 {
         mutate_field(&mut heartbeat, harness, bytes);

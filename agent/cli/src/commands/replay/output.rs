@@ -274,6 +274,9 @@ fn describe_input(input: &EngineInput) -> String {
         }
         EngineInput::AboutToFail(true) => "a hardware fault predicts that this host will fail".to_owned(),
         EngineInput::AboutToFail(false) => "this host is no longer predicted to fail".to_owned(),
+        EngineInput::Doubts(doubts) => {
+            format!("the number of workloads that may not work on this host is {}", doubts.all.len())
+        }
         EngineInput::ExternalAlarms(true) => "this agent raised an alarm".to_owned(),
         EngineInput::ExternalAlarms(false) => "all alarms of this agent have cleared".to_owned(),
         EngineInput::DisksFlushed(_) => "the killed workloads have no more writes in progress".to_owned(),

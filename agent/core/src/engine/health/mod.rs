@@ -10,14 +10,16 @@
 //! - `probes` receives the results of probes, and tells a failure of this host from one that many hosts
 //!   share.
 //! - `drain` moves workloads away from a host that has failed, or that an operator has drained.
+//! - `doubts` keeps workloads away from hosts on which they may not work.
 
+mod doubts;
 mod drain;
 mod probes;
 mod reports;
 
 use std::collections::BTreeMap;
 
-use palisade_proto::message::HealthClass;
+use palisade_proto::message::{HealthClass, WorkloadDoubts};
 use palisade_proto::{Time, WorkloadId, WorkloadSet};
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +35,9 @@ struct ProbeState {
     /// The earliest time to act on a failure. By then, the peers have reported whether they have the same
     /// failure.
     actionable_at: Time,
+    /// The time of the first report since the probe was last healthy.
+    #[serde(default)]
+    unhealthy_since: Time,
 }
 
 /// The health of this host.
@@ -66,6 +71,13 @@ pub(crate) struct LocalHealth {
     /// Whether a hardware component shows signs of imminent failure.
     #[serde(default)]
     is_about_to_fail: bool,
+    /// The workloads that may not work on this host.
+    #[serde(default)]
+    doubts: WorkloadDoubts,
+    /// The running workloads whose network is silent on every host that would accept them, each with the time
+    /// since which this has been the case.
+    #[serde(default)]
+    silent_elsewhere_since: BTreeMap<WorkloadId, Time>,
 }
 
 impl LocalHealth {
@@ -84,6 +96,8 @@ impl LocalHealth {
             has_external_alarms: false,
             orphaned_since: BTreeMap::new(),
             is_about_to_fail: false,
+            doubts: WorkloadDoubts::default(),
+            silent_elsewhere_since: BTreeMap::new(),
         }
     }
 

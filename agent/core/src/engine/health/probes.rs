@@ -100,9 +100,9 @@ impl Engine {
         let was_reported = previous.is_some_and(|previous| previous.unhealthy.has_sample);
         let reported_verdict = if was_reported { previous_verdict } else { ProbeVerdict::Healthy };
 
-        self.health
-            .unhealthy_probes
-            .insert(unhealthy.probe, ProbeState { unhealthy: unhealthy.clone(), actionable_at });
+        let unhealthy_since = previous.map_or(self.now, |previous| previous.unhealthy_since);
+        let state = ProbeState { unhealthy: unhealthy.clone(), actionable_at, unhealthy_since };
+        self.health.unhealthy_probes.insert(unhealthy.probe, state);
         if unhealthy.has_sample {
             self.report_probe_verdict(probe, reported_verdict, unhealthy.verdict, unhealthy.reason);
         }

@@ -175,6 +175,7 @@ impl Engine {
             notice_ages: heapless::Vec::new(),
             pending_power_offs: self.advertised_power_offs(),
             storage_loss: self.advertised_storage_loss(),
+            doubts: self.advertised_doubts(),
         }
     }
 

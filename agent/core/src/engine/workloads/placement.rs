@@ -45,10 +45,11 @@ use palisade_config::Workload;
 ///    overcommitted host is better than no service.
 /// 3. Whether the member was not the last primary. The last primary is preferred, because only that host has
 ///    the new data after a restore.
-/// 4. The member's health.
-/// 5. The member's free memory, if the workload has the setting `spread`.
-/// 6. The member's position in the workload's `hosts`.
-type PlacementRank = (bool, bool, bool, HealthClass, Reverse<i128>, Option<usize>);
+/// 4. Whether the member doubts that the workload would work there.
+/// 5. The member's health.
+/// 6. The member's free memory, if the workload has the setting `spread`.
+/// 7. The member's position in the workload's `hosts`.
+type PlacementRank = (bool, bool, bool, bool, HealthClass, Reverse<i128>, Option<usize>);
 
 /// The member that the coordinator has chosen for a workload.
 #[derive(Clone, Copy)]
@@ -213,10 +214,11 @@ impl Engine {
         let should_avoid = is_avoided || self.may_have_been_rolled_back(workload, member);
         let lacks_room = !self.has_room_for(workload, member.host, is_other_workload_there);
         let is_not_last_primary = self.last_primary(workload.id) != Some(member.host);
+        let is_in_doubt = self.is_in_doubt(workload, member);
         let health = self.health_for_placement(member);
         let free_memory = if should_spread { self.free_memory(member, is_other_workload_there) } else { 0 };
         let position = workload.hosts.iter().position(|host| *host == member.host);
-        (should_avoid, lacks_room, is_not_last_primary, health, Reverse(free_memory), position)
+        (should_avoid, lacks_room, is_not_last_primary, is_in_doubt, health, Reverse(free_memory), position)
     }
 }
 

@@ -15,6 +15,7 @@ use super::{
 use crate::message::{
     AdminOrders, DesiredWorkloads, HealthClass, HeartbeatEcho, HostMaintenance, MAX_INCARNATIONS,
     MAX_PLACEMENTS, MemberPresence, NeighbourInfo, PendingPowerOffs, Placement, StorageLossNotice, VoteGrant,
+    WorkloadDoubts,
 };
 use crate::wire::replication::{decode_ages, decode_notices, has_migration, has_successors};
 use crate::wire::{
@@ -262,6 +263,7 @@ fn build_heartbeat(
             no_exclusion_for_ms: sections.power_ons.no_exclusion_for_ms,
         },
         storage_loss: StorageLossNotice::default(),
+        doubts: WorkloadDoubts::default(),
     })
 }
 
