@@ -18,9 +18,9 @@ use palisade_core::owed_power_on;
 use palisade_core::persisted::{
     PersistedState, StartupDecision, StartupFacts, StateFileContent, decide_startup, incarnation_id,
 };
-use palisade_core::record::{self, Event};
+use palisade_core::record::Event;
 use palisade_journal::JournalLine;
-use palisade_proto::{HostId, Time, WorkloadId};
+use palisade_proto::{HostId, Time};
 
 use super::clock;
 use super::setup::AgentSetup;
@@ -113,7 +113,11 @@ pub(super) fn determine_incarnation(setup: &AgentSetup) -> Result<Startup, Strin
 /// stay stopped.
 fn restore_from_journal(state: &mut PersistedState, cluster: &Cluster, now: Time) -> Result<(), String> {
     let journal_dir = Path::new(JOURNAL_DIR);
-    (state.desired_version, state.stopped_by_operator) = last_stopped_workloads(journal_dir)?;
+    if let Some(Event::Desired(desired)) = last_operator_event(journal_dir, "desired")? {
+        state.desired_version = desired.version;
+        state.stopped_by_operator = desired.stopped.into_iter().map(|workload| workload.id).collect();
+        state.ran_here_last = desired.ran_here_last;
+    }
     state.admin_state = last_admin_state(journal_dir, cluster, now)?;
     // This error does not prevent the agent from starting. At worst, a host that was powered off by a fence
     // is not powered on again automatically.
@@ -142,16 +146,6 @@ fn was_admitted(dir: &Path, boot: [u8; 16]) -> Result<bool, String> {
             "{}: {error}. The agent cannot start without this audit log. Repair it, or reboot this host",
             dir.display()
         )),
-    }
-}
-
-/// Returns the workloads that operators have stopped, and the version number of that list.
-fn last_stopped_workloads(dir: &Path) -> Result<(u64, Vec<WorkloadId>), String> {
-    match last_operator_event(dir, "desired")? {
-        Some(Event::Desired(record::Desired { version, stopped, .. })) => {
-            Ok((version, stopped.into_iter().map(|workload| workload.id).collect()))
-        }
-        Some(_) | None => Ok((0, Vec::new())),
     }
 }
 
