@@ -224,6 +224,7 @@ fn release_service_and_push(
     plan: &WorkloadAddPlan,
     name: &str,
 ) -> Result<(), CommandError> {
+    hosts.lock_config()?;
     let text = plan.new_config.text();
     let service_may_be_stopped = Cell::new(false);
     let push_result = push_with_files(
