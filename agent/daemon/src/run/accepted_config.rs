@@ -14,7 +14,7 @@ use palisade_config::{Cluster, ConfigWithText};
 use palisade_os::config_file::{self, accepted};
 
 use super::AgentSetup;
-use super::start::{RUN_DIR, load_previous_state};
+use super::start::{RUN_DIR, check_removed_hosts_at_start, load_previous_state};
 use crate::identity;
 use crate::state_file::StateFile;
 
@@ -69,7 +69,11 @@ impl AcceptedConfig {
     /// Loads the file at `path`, or falls back to the previous configuration if the file cannot be used.
     pub(super) fn load_setup(&self, path: &Path) -> Result<StartupConfig, String> {
         let active = self.load();
-        let file_error = match (AgentSetup::load(path), &active) {
+        let loaded = AgentSetup::load(path).and_then(|setup| {
+            check_removed_hosts_at_start(path, &setup.cluster)?;
+            Ok(setup)
+        });
+        let file_error = match (loaded, &active) {
             (Ok(setup), None) => return Ok(isolating_edit::choose_after_boot_or_stop(setup, path)),
             (Ok(setup), Some(previous)) => match check_transition(&setup.cluster, previous.cluster()) {
                 Ok(()) => return Ok(isolating_edit::choose_after_restart(setup, previous, path)),

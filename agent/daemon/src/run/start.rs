@@ -14,12 +14,14 @@ use std::{fs, io};
 
 use palisade_config::Cluster;
 use palisade_core::admin::AdminState;
+use palisade_core::host_removal::check_removed_hosts;
 use palisade_core::owed_power_on;
 use palisade_core::persisted::{
     PersistedState, StartupDecision, StartupFacts, StateFileContent, decide_startup, incarnation_id,
 };
 use palisade_core::record::Event;
 use palisade_journal::JournalLine;
+use palisade_os::config_file::accepted;
 use palisade_proto::{HostId, Time};
 
 use super::clock;
@@ -69,6 +71,20 @@ pub(super) fn load_previous_state() -> Option<PersistedState> {
     let boot = identity::boot_id().ok()?;
     let content = StateFile::new(Path::new(STATE_FILE), &boot).load().ok()??;
     serde_json::from_slice(&content).ok()
+}
+
+/// Rejects `new`, the configuration in the file at `path`, if it lacks a host of the last accepted
+/// configuration that may still be running workloads.
+pub(super) fn check_removed_hosts_at_start(path: &Path, new: &Cluster) -> Result<(), String> {
+    // A member that resumes its incarnation checks the file against its saved list of voters instead.
+    if load_previous_state().is_some_and(|state| state.admitted && !state.has_left) {
+        return Ok(());
+    }
+    let Some(last_accepted) = accepted::fallback_for(path) else { return Ok(()) };
+    check_removed_hosts(last_accepted.cluster(), new, |host| {
+        was_last_recorded_out(Path::new(JOURNAL_DIR), &host.name)
+    })
+    .map_err(|reason| format!("{}: {reason}", path.display()))
 }
 
 /// Decides whether this process resumes an incarnation, starts a new one, or has to reboot the host.
@@ -196,6 +212,31 @@ fn last_operator_event(dir: &Path, kind: &str) -> Result<Option<Event>, String> 
         )
     })?;
     Ok(line.and_then(|line| serde_json::from_value(line.event).ok()))
+}
+
+/// Whether the journal shows that `host` was not a member when this host last was one. An unreadable journal
+/// shows nothing.
+fn was_last_recorded_out(dir: &Path, host: &str) -> bool {
+    let incarnations_in = |line: &JournalLine, field: &str| -> Vec<serde_json::Value> {
+        let list = line.event.get(field).and_then(serde_json::Value::as_array);
+        let is_of_host =
+            |entry: &&serde_json::Value| entry.get("host").and_then(serde_json::Value::as_str) == Some(host);
+        list.into_iter().flatten().filter(is_of_host).cloned().collect()
+    };
+    let Ok(Some(admission)) = last_line_of_kind(dir, "admitted") else { return false };
+    let Ok(last_join) = palisade_journal::last_matching(dir, "\"kind\":\"electorate\"", |line| {
+        !incarnations_in(line, "joined").is_empty()
+    }) else {
+        return false;
+    };
+    let incarnations = match last_join {
+        Some(join) if join.number > admission.number => incarnations_in(&join, "joined"),
+        Some(_) | None => incarnations_in(&admission, "electorate"),
+    };
+    incarnations.iter().all(|incarnation| {
+        let is_victim = |line: &JournalLine| line.event.get("victim") == Some(incarnation);
+        matches!(palisade_journal::last_matching(dir, "\"kind\":\"dead\"", is_victim), Ok(Some(_)))
+    })
 }
 
 fn last_line_of_kind(dir: &Path, kind: &str) -> io::Result<Option<JournalLine>> {
