@@ -9,6 +9,7 @@
 
 use palisade_core::action::{OrderRequest, WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::guest::{GuestCondition, GuestReport};
+use palisade_core::persisted::StateFileContent;
 use palisade_proto::message::Placement;
 use palisade_proto::{Heartbeat, HostId, Time, WorkloadId};
 
@@ -304,6 +305,42 @@ fn safe_1_the_source_stays_busy_until_the_destination_reports_the_guest() {
     run_with_guest_on_b(&mut bench, 300);
     assert_eq!(take_guest_actions(&mut bench), []);
     assert!(!bench.last_heartbeat().busy_workloads.contains(VM));
+}
+
+/// The agent crashes during a migration to b. The next process must neither kill the guest nor release it
+/// before the driver has reported where the guest runs.
+#[test]
+fn safe_1_a_restarted_agent_finds_out_where_its_migrating_guest_runs() {
+    for (report, expected_actions, runs_here) in [
+        (WorkloadReport::MigrationFailed("aborted".to_owned()), vec![], true),
+        (WorkloadReport::Stopped, vec![], false),
+        (WorkloadReport::MayHaveMigrated("no answer".to_owned()), vec![WorkloadAction::Kill], false),
+    ] {
+        let mut bench = with_guest_on_b();
+        run_with_idle_peers(&mut bench, 300);
+        report_state(&mut bench, WorkloadRunState::Running);
+        run_with_idle_peers(&mut bench, 300);
+        let destination = HostId::new(1).unwrap();
+        let order = OrderRequest::Move {
+            workload: VM,
+            target_host: Some(destination),
+            reason: "a new board".to_owned(),
+            ordered_by: "root".to_owned(),
+        };
+        bench.engine.handle_request(order, Time(bench.now)).unwrap();
+        run_with_idle_peers(&mut bench, 300);
+        assert!(take_guest_actions(&mut bench).contains(&WorkloadAction::Migrate { destination }));
+
+        let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
+        let mut bench = Bench::start(bench.cluster.clone(), saved, bench.now + 50);
+        run_with_idle_peers(&mut bench, 2_500);
+        assert_eq!(take_guest_actions(&mut bench), [WorkloadAction::AbortMigration { destination }]);
+        bench.engine.handle_workload_report(VM, report, Time(bench.now));
+        run_with_idle_peers(&mut bench, 300);
+        assert_eq!(take_guest_actions(&mut bench), expected_actions);
+        assert!(bench.last_heartbeat().busy_workloads.contains(VM));
+        assert_eq!(bench.last_heartbeat().is_running(VM), runs_here);
+    }
 }
 
 /// Returns a cluster in which the guest prefers a, but runs on b since a failover.

@@ -219,7 +219,9 @@ impl World {
                             WorkloadReport::StateObserved(WorkloadRunState::Running)
                         }
                         WorkloadAction::PollState => WorkloadReport::StateObserved(WorkloadRunState::Stopped),
-                        WorkloadAction::Migrate { .. } | WorkloadAction::Resume => {
+                        WorkloadAction::Migrate { .. }
+                        | WorkloadAction::AbortMigration { .. }
+                        | WorkloadAction::Resume => {
                             panic!("this simulation does not support migration")
                         }
                     };

@@ -83,6 +83,15 @@ pub(super) enum MigrateError {
 /// be sent, both in bytes.
 pub(super) type ProgressCallback<'a> = &'a (dyn Fn(u64, u64) + Sync);
 
+/// What a driver is asked to do about a live migration.
+#[derive(Clone, Copy)]
+pub(super) enum MigrationTask<'a> {
+    /// Migrate the workload, and report the progress to this callback.
+    Run(ProgressCallback<'a>),
+    /// Abort the migration that a previous agent process may have left running.
+    Abort,
+}
+
 /// Returns an error unless systemd has completed `job`. `action` is the verb for the message, such as
 /// "start".
 pub(super) fn check_job_result(action: &str, unit: &str, job: &SystemdJobResult) -> Result<(), String> {
@@ -265,7 +274,7 @@ pub(super) trait PartBackend: Any + Send + Sync {
         CanStart::Yes
     }
 
-    async fn migrate(&self, _destination: &str, _progress: ProgressCallback<'_>) -> Result<(), MigrateError> {
+    async fn migrate(&self, _destination: &str, _task: MigrationTask<'_>) -> Result<(), MigrateError> {
         Err(MigrateError::StillRunsOnSource("only a libvirt domain can be live-migrated".to_owned()))
     }
     /// Whether the part is a data replica that accepts writes only because a guest (a virtual machine) is
@@ -402,9 +411,9 @@ impl PartDriver {
     pub(super) async fn migrate(
         &self,
         destination: &str,
-        progress: ProgressCallback<'_>,
+        task: MigrationTask<'_>,
     ) -> Result<ObservedState, TaskError> {
-        let result = self.0.migrate(destination, progress).await;
+        let result = self.0.migrate(destination, task).await;
         let state_after = self.status().await;
         let reason = match result {
             Err(MigrateError::NotBegun(reason)) => {

@@ -364,7 +364,8 @@ impl WorkloadExecutor {
             | WorkloadAction::Restart { .. }
             | WorkloadAction::PollState
             | WorkloadAction::Resume
-            | WorkloadAction::Migrate { .. } => {}
+            | WorkloadAction::Migrate { .. }
+            | WorkloadAction::AbortMigration { .. } => {}
         }
         self.begin_or_queue(id, action);
         None

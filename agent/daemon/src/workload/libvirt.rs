@@ -23,7 +23,7 @@ use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 use super::driver::{
-    MigrateError, PartBackend, PartContext, PartDriver, PartSettings, PartTimeouts, ProgressCallback,
+    MigrateError, MigrationTask, PartBackend, PartContext, PartDriver, PartSettings, PartTimeouts,
     SharedDriverState, StartError,
 };
 use super::helper_program::{HelperKind, HelperProgram};
@@ -288,8 +288,14 @@ impl PartBackend for DomainDriver {
         }
     }
 
-    async fn migrate(&self, destination: &str, progress: ProgressCallback<'_>) -> Result<(), MigrateError> {
-        self.migrate_to(destination, progress).await
+    async fn migrate(&self, destination: &str, task: MigrationTask<'_>) -> Result<(), MigrateError> {
+        match task {
+            MigrationTask::Run(progress) => self.migrate_to(destination, progress).await,
+            MigrationTask::Abort => {
+                let reason = "the agent was restarted during the migration".to_owned();
+                Err(self.abort_migration(destination, reason).await)
+            }
+        }
     }
 
     fn guest_condition(&self) -> Option<GuestCondition> {

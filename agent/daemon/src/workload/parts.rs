@@ -20,7 +20,7 @@ use palisade_config::PartKind;
 use palisade_core::guest::GuestCondition;
 
 use super::autostart::Autostart;
-use super::driver::{PartDriver, ProgressCallback, SharedDriverState, StopSignal};
+use super::driver::{MigrationTask, PartDriver, SharedDriverState, StopSignal};
 use super::{CanStart, ObservedState, TaskError, WorkloadSpec};
 use crate::health::HangGuard;
 pub(super) use changes::AddPartsError;
@@ -323,7 +323,7 @@ impl WorkloadParts {
     pub(super) async fn migrate(
         &self,
         destination: &str,
-        progress: ProgressCallback<'_>,
+        task: MigrationTask<'_>,
     ) -> Result<ObservedState, TaskError> {
         let has_pending_changes = self.has_removed_parts() || self.first_added_index().is_some();
         let movable_parts = if has_pending_changes { None } else { self.parts.split_last() };
@@ -333,7 +333,7 @@ impl WorkloadParts {
                 state_after: self.status().await,
             });
         };
-        let result = guest.driver.migrate(destination, progress).await;
+        let result = guest.driver.migrate(destination, task).await;
         if *resulting_state(&result) != ObservedState::Stopped {
             return result;
         }

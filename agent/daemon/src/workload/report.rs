@@ -35,6 +35,7 @@ pub(crate) fn not_begun_report(action: WorkloadAction, reason: String) -> Worklo
         WorkloadAction::Start | WorkloadAction::Restart { .. } => WorkloadReport::StartFailed(reason),
         WorkloadAction::Stop | WorkloadAction::Kill => WorkloadReport::StopFailed(reason),
         WorkloadAction::Migrate { .. } => WorkloadReport::MigrationFailed(reason),
+        WorkloadAction::AbortMigration { .. } => WorkloadReport::MayHaveMigrated(reason),
         WorkloadAction::PollState | WorkloadAction::Resume => {
             WorkloadReport::StateObserved(WorkloadRunState::Unknown(reason))
         }

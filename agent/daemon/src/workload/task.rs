@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
 use super::autostart::Autostart;
-use super::driver::StopSignal;
+use super::driver::{MigrationTask, StopSignal};
 use super::parts::{AddPartsError, HungPart, WorkloadParts};
 use super::{CanStart, ObservedState, STATUS_TIMEOUT, TaskError};
 
@@ -66,6 +66,7 @@ impl OrderPrecedence {
             | WorkloadAction::Restart { .. }
             | WorkloadAction::Stop
             | WorkloadAction::Migrate { .. }
+            | WorkloadAction::AbortMigration { .. }
             | WorkloadAction::Resume
             | WorkloadAction::PollState => Self::Waits,
         }
@@ -116,6 +117,7 @@ pub(super) async fn run_task(
     stop_signal: StopSignal,
 ) -> TaskOutcome {
     let on_part_start = &|part: &str| send_report(WorkloadReport::PartStarting(part.to_owned()));
+    let host_name = |id| cluster.host(id).map_or("", |host| host.name.as_str());
     if matches!(task, WorkloadTask::Order(WorkloadAction::Start | WorkloadAction::Restart { .. }))
         && let Err(error) = parts.require_mounts(cluster, id).await
     {
@@ -155,11 +157,13 @@ pub(super) async fn run_task(
         WorkloadTask::Order(WorkloadAction::Stop) => TaskOutcome::Stopped(parts.stop().await),
         WorkloadTask::Order(WorkloadAction::Kill) => TaskOutcome::Killed(parts.kill().await),
         WorkloadTask::Order(WorkloadAction::Migrate { destination }) => {
-            let destination_name = cluster.host(destination).map_or("", |host| host.name.as_str());
             let progress = |total_bytes, remaining_bytes| {
                 send_report(WorkloadReport::Guest(GuestReport::Migrating { total_bytes, remaining_bytes }))
             };
-            TaskOutcome::Migrated(parts.migrate(destination_name, &progress).await)
+            TaskOutcome::Migrated(parts.migrate(host_name(destination), MigrationTask::Run(&progress)).await)
+        }
+        WorkloadTask::Order(WorkloadAction::AbortMigration { destination }) => {
+            TaskOutcome::Migrated(parts.migrate(host_name(destination), MigrationTask::Abort).await)
         }
         WorkloadTask::Order(WorkloadAction::Resume) => {
             parts.resume_guests().await;

@@ -93,11 +93,25 @@ impl ModelWorld {
     /// power loss.
     pub(super) fn clean_up_after_guest(&mut self, host: usize) {
         self.state.machines[host].is_replica_open = false;
+        self.cancel_migration_from(host);
+        self.state.migration.iter_mut().for_each(|migration| migration.has_receiver = false);
+    }
+
+    /// Aborts the migration that the previous agent on `host` has begun, and returns the driver's report.
+    pub(super) fn abort_migration(&mut self, host: usize) -> WorkloadReport {
+        self.cancel_migration_from(host);
+        if self.runs_guest(host) {
+            WorkloadReport::MigrationFailed("the agent was restarted".to_owned())
+        } else {
+            WorkloadReport::Stopped
+        }
+    }
+
+    fn cancel_migration_from(&mut self, host: usize) {
         if self.state.migration.take_if(|migration| migration.from == host).is_some() {
             self.state.scheduled_events.retain(|(_, event)| !matches!(event, ScheduledEvent::MigrationEnds));
             self.schedule(1, ScheduledEvent::PollGuest(1 - host));
         }
-        self.state.migration.iter_mut().for_each(|migration| migration.has_receiver = false);
     }
 
     /// Records that the agent on `host` has ended, and no longer waits for a migration that it started.

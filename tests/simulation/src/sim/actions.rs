@@ -184,6 +184,7 @@ impl SimWorld {
             WorkloadAction::Kill => (RunPhase::Killing, ms(self.rng.log_range(1, 50))),
             WorkloadAction::PollState => return self.poll_for_guest(host, id),
             WorkloadAction::Migrate { destination: to } => return self.migrate(host, id, to.index()),
+            WorkloadAction::AbortMigration { .. } => return self.abort_migration(host, id),
             // The simulation never pauses a guest because of its storage.
             WorkloadAction::Resume => return,
         };

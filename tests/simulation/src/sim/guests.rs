@@ -151,6 +151,22 @@ impl SimWorld {
         self.queue.push(self.now + duration, SimEvent::MigrationEnds { step });
     }
 
+    /// Makes a migration from `host` fail soon. If libvirt has none in progress, the driver still reports
+    /// whether the guest has left, so a migration that cannot succeed stands in for it.
+    pub(super) fn abort_migration(&mut self, host: usize, id: WorkloadId) {
+        let step = self.next_step;
+        let from = (host, self.machines[host].boot_count);
+        let migrations = &mut self.libvirt.migrations;
+        let previous = migrations.iter().position(|migration| migration.id == id && migration.from == from);
+        let destination = previous.map_or(host, |index| migrations.remove(index).to.0);
+        migrations.push(Migration { id, step, from, to: (destination, u64::MAX) });
+        if let Some(workload_run) = self.machines[host].workload_runs.get_mut(&id) {
+            workload_run.awaited_step = step;
+        }
+        let duration = ms(self.rng.log_range(5, 500));
+        self.queue.push(self.now + duration, SimEvent::MigrationEnds { step });
+    }
+
     pub(super) fn end_migration(&mut self, step: u64) {
         let Some(index) = self.libvirt.migrations.iter().position(|migration| migration.step == step) else {
             return;

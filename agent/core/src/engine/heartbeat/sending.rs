@@ -304,6 +304,7 @@ impl Engine {
             lost_members_not_fenced_by_peers: self.lost_members_not_fenced_by_peers(),
             standby_promises: self.standby_promises(),
             ran_here_last: self.workloads.ran_here_last().iter().collect(),
+            migrations: self.outgoing_migrations(),
         };
         if saved != self.heartbeat_sender.saved_state {
             self.heartbeat_sender.saved_state = saved.clone();

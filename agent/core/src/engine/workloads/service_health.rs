@@ -163,7 +163,8 @@ impl Engine {
             WorkloadAction::Start
             | WorkloadAction::Stop
             | WorkloadAction::Kill
-            | WorkloadAction::Migrate { .. } => {
+            | WorkloadAction::Migrate { .. }
+            | WorkloadAction::AbortMigration { .. } => {
                 self.forget_service(id);
             }
         }

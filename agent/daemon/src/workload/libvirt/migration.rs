@@ -4,7 +4,6 @@
 //! the progress, aborts a migration that has stalled, and after a failure determines whether the destination
 //! may be running the guest.
 
-use std::pin::pin;
 use std::time::Duration;
 
 use palisade_client::guests::GuestStep;
@@ -23,7 +22,7 @@ const FIRST_POLL_DELAY: Duration = Duration::from_secs(3);
 /// The delay between polls, as a multiple of the duration of the last poll. On a busy host, `virsh` takes CPU
 /// time from libvirt, which prolongs the guest's final pause.
 const POLL_BACKOFF_FACTOR: u32 = 20;
-/// The delay between attempts to reach a libvirt that does not answer.
+/// The delay between attempts to abort a migration.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long to wait for a backup job to finish before aborting it.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,19 +45,34 @@ impl DomainDriver {
             .guest_keeper
             .run_step(self.domain(), GuestStep::PrepareMigration, GUEST_STATE_SAVE_TIMEOUT)
             .await;
-        let destination_uri = format!("qemu+ssh://{destination}/system");
-        let failure = match prepared {
-            Err(reason) => MigrateError::NotBegun(reason),
-            Ok(_) => match self.run_migration(destination, &destination_uri, progress).await {
-                Ok(()) => return Ok(()),
-                Err(reason) if self.runs_only_on_source(&destination_uri).await => {
-                    MigrateError::StillRunsOnSource(reason)
-                }
-                Err(reason) => return Err(MigrateError::MayRunOnTarget(reason)),
-            },
-        };
+        if let Err(reason) = prepared {
+            self.save_guest_state().await;
+            return Err(MigrateError::NotBegun(reason));
+        }
+        match self.run_migration(destination, progress).await {
+            Ok(()) => Ok(()),
+            Err(reason) => Err(self.abort_migration(destination, reason).await),
+        }
+    }
+
+    /// Ends a migration that has failed for `reason`, and finds out where the guest may be running.
+    pub(super) async fn abort_migration(&self, destination: &str, reason: String) -> MigrateError {
+        // Wait for libvirt in case it is restarting, and then until it has no job left to abort. Before that,
+        // the outcome is uncertain, and the guest would have to be killed.
+        let timeout = Duration::from_millis(self.settings.migrate_timeout.0);
+        let started_at = Instant::now();
+        while (self.query_state().await.is_err()
+            || self.virsh.run_on_domain("domjobabort", &[], STATUS_TIMEOUT).await.is_ok())
+            && started_at.elapsed() < timeout
+        {
+            sleep(RETRY_DELAY).await;
+        }
+        if !self.runs_only_on_source(&libvirt_uri_of(destination)).await {
+            return MigrateError::MayRunOnTarget(reason);
+        }
+        // This registers the snapshots again, which were removed from libvirt's list for the migration.
         self.save_guest_state().await;
-        Err(failure)
+        MigrateError::StillRunsOnSource(reason)
     }
 
     /// Waits for a running backup job, because libvirt refuses to migrate during one. Palisade's own backup
@@ -83,15 +97,11 @@ impl DomainDriver {
         }
     }
 
-    /// Runs the migration, and aborts it once the amount of memory left to send stops shrinking.
-    async fn run_migration(
-        &self,
-        destination: &str,
-        destination_uri: &str,
-        progress: ProgressCallback<'_>,
-    ) -> Result<(), String> {
+    /// Runs the migration, and gives up once the amount of memory left to send stops shrinking.
+    async fn run_migration(&self, destination: &str, progress: ProgressCallback<'_>) -> Result<(), String> {
         let stall_timeout = Duration::from_millis(self.settings.migrate_timeout.0);
-        let mut arguments = vec!["--live", "--p2p", "--auto-converge", "--desturi", destination_uri];
+        let destination_uri = libvirt_uri_of(destination);
+        let mut arguments = vec!["--live", "--p2p", "--auto-converge", "--desturi", &destination_uri];
         if self.settings.xml.is_none() {
             arguments.push("--persistent");
         }
@@ -102,26 +112,13 @@ impl DomainDriver {
         if let Some(uri) = &migration_uri {
             arguments.extend(["--migrateuri", uri]);
         }
-        let mut migration = pin!(self.virsh.run_on_domain("migrate", &arguments, MIGRATE_COMMAND_TIMEOUT));
-        let reason = tokio::select! {
-            result = &mut migration => match result {
-                Ok(_) => return Ok(()),
-                Err(reason) => reason,
-            },
-            () = self.wait_until_stalled(stall_timeout, progress) => format!(
+        tokio::select! {
+            result = self.virsh.run_on_domain("migrate", &arguments, MIGRATE_COMMAND_TIMEOUT) => result.map(drop),
+            () = self.wait_until_stalled(stall_timeout, progress) => Err(format!(
                 "the migration has made no progress for {}. The VM may be changing its memory faster than the network can transfer it. Try again at a quieter time, or raise `migrate_timeout`",
                 self.settings.migrate_timeout
-            ),
-        };
-        // Wait for libvirt in case it is restarting. Without its answer the outcome is uncertain, and the
-        // guest would have to be killed.
-        let started_at = Instant::now();
-        while self.query_state().await.is_err() && started_at.elapsed() < stall_timeout {
-            sleep(RETRY_DELAY).await;
+            )),
         }
-        // An error is expected if the migration has already ended.
-        let _ = self.virsh.run_on_domain("domjobabort", &[], STATUS_TIMEOUT).await;
-        Err(reason)
     }
 
     /// Passes the progress of the migration to `progress`, and returns once the remaining memory has not
@@ -171,4 +168,8 @@ impl DomainDriver {
             Ok(_) | Err(_) => false,
         }
     }
+}
+
+fn libvirt_uri_of(host: &str) -> String {
+    format!("qemu+ssh://{host}/system")
 }
