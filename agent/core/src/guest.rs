@@ -137,4 +137,6 @@ pub enum GuestCondition {
     /// An administrator has saved the guest's memory to a file, and its process has ended.
     #[serde(rename = "Saved")]
     SavedToFile,
+    /// The guest has not crashed, but was powered off by an administrator or by its own operating system.
+    PoweredOff,
 }

@@ -18,7 +18,9 @@ mod xml;
 
 pub use domain::{DomainRef, LIST_ALL_ARGS, parse_list, quote_for_shell, shutdown_shell_command};
 pub use errors::{VirshRefusal, extract_errors, has_errors, is_connection_error};
-pub use state::{DomainState, PauseReason, has_migrated, is_running_in_status_xml, was_never_handed_over};
+pub use state::{
+    DomainState, PauseReason, has_migrated, is_running_in_status_xml, was_never_handed_over, was_powered_off,
+};
 
 /// The libvirt connection for the QEMU guests of this host.
 pub const SYSTEM_URI: &str = "qemu:///system";

@@ -63,11 +63,7 @@ impl DomainState {
     /// that process. See `qemuLogOperation` and `qemuProcessStop` in libvirt's source.
     #[must_use]
     pub fn from_log(log: &str) -> Option<Self> {
-        const SHUTDOWN_MARKER: &str = ": shutting down, reason=";
-        let last_event =
-            log.lines().rfind(|line| line.contains(SHUTDOWN_MARKER) || line.contains(": starting up "))?;
-        let (_, reason) = last_event.split_once(SHUTDOWN_MARKER)?;
-        Some(Self::classify("shut off", reason))
+        Some(Self::classify("shut off", exit_reason_in_log(log)?))
     }
 
     /// Whether the guest has no process.
@@ -97,6 +93,20 @@ impl DomainState {
             (_, _) => Self::Other,
         }
     }
+}
+
+/// Whether a guest's log shows that its most recent process was ended on purpose: by a shutdown, by `virsh
+/// destroy`, or by reverting to a snapshot.
+#[must_use]
+pub fn was_powered_off(log: &str) -> bool {
+    matches!(exit_reason_in_log(log), Some("shutdown" | "destroyed" | "from snapshot"))
+}
+
+fn exit_reason_in_log(log: &str) -> Option<&str> {
+    const SHUTDOWN_MARKER: &str = ": shutting down, reason=";
+    let last_event =
+        log.lines().rfind(|line| line.contains(SHUTDOWN_MARKER) || line.contains(": starting up "))?;
+    Some(last_event.split_once(SHUTDOWN_MARKER)?.1)
 }
 
 /// Whether libvirt's status file shows the guest as running (see `virDomainObjFormat` in libvirt's source).
@@ -175,6 +185,21 @@ mod tests {
                 None
             ]
         );
+    }
+
+    #[test]
+    fn only_a_deliberate_exit_counts_as_a_power_off() {
+        for (reason, expected) in [
+            ("destroyed", true),
+            ("shutdown", true),
+            ("from snapshot", true),
+            ("crashed", false),
+            ("failed", false),
+            ("migrated", false),
+        ] {
+            let log = format!("2026-12-30 06:01:00.000+0000: shutting down, reason={reason}\n");
+            assert_eq!(was_powered_off(&log), expected, "{reason}");
+        }
     }
 
     #[test]

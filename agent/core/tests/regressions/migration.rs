@@ -368,6 +368,23 @@ fn safe_1_a_guest_that_ends_restarts_on_its_host_until_it_has_failed_too_often()
     }
 }
 
+/// Power-offs neither cause a failover, nor bring the failover after crashes forward.
+#[test]
+fn safe_1_a_guest_that_is_powered_off_always_restarts_on_its_host() {
+    let mut world = world_with_guest_on_b();
+    let power_offs = [const { (GuestCondition::PoweredOff, 1) }; 5];
+    let crashes = [1, 1, 0].map(|expected_host| (GuestCondition::Ordinary, expected_host));
+    for (condition, expected_host) in power_offs.into_iter().chain(crashes) {
+        let now = Time(world.now);
+        let host = world.hosts.get_mut(&1).unwrap();
+        host.runs.remove(&VM);
+        host.engine.handle_workload_report(VM, WorkloadReport::Guest(GuestReport::Condition(condition)), now);
+        world.report_state(1, VM, WorkloadRunState::Stopped);
+        world.run(3_000);
+        assert_eq!(world.runs_on(1), Some(expected_host), "{}", world.event_log());
+    }
+}
+
 #[test]
 fn a_guest_that_an_operator_has_stopped_starts_on_its_preferred_host() {
     let mut world = world_with_guest_on_b();

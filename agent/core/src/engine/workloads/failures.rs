@@ -32,6 +32,9 @@ const MAX_BACKOFF: Duration = Duration::secs(60);
 pub(super) struct RecentFailures {
     pub(super) count: u32,
     pub(super) last_at: Time,
+    /// How often the workload's guest (its virtual machine) was powered off. This is not part of `count`.
+    #[serde(default)]
+    power_off_count: u32,
 }
 
 impl RecentFailures {
@@ -55,7 +58,8 @@ impl WorkloadTable {
 
     /// Sets the time of the workload's last failure to `now`, without changing the count.
     pub(super) fn note_failure_time(&mut self, id: WorkloadId, now: Time) -> &mut RecentFailures {
-        let failures = self.failures.entry(id).or_insert(RecentFailures { count: 0, last_at: now });
+        let failures =
+            self.failures.entry(id).or_insert(RecentFailures { count: 0, last_at: now, power_off_count: 0 });
         failures.last_at = now;
         failures
     }
@@ -63,7 +67,36 @@ impl WorkloadTable {
 
 impl Engine {
     pub(super) fn count_failure(&mut self, id: WorkloadId, error: &str) {
-        self.record_workload_failure(id, error, FailureSeverity::Retryable);
+        if self.guest(id).is_some_and(|guest| guest.was_powered_off) {
+            self.record_guest_power_off(id, error);
+        } else {
+            self.record_workload_failure(id, error, FailureSeverity::Retryable);
+        }
+    }
+
+    /// Records that a guest was powered off outside the agent, which never makes this host refuse it.
+    ///
+    /// SAFE-1: this host is not at fault, and an administrator may soon run `virsh start` here. After a
+    /// failover, that would start a second instance.
+    fn record_guest_power_off(&mut self, id: WorkloadId, error: &str) {
+        let failures = self.workloads.note_failure_time(id, self.now);
+        let count = failures.power_off_count.saturating_add(1);
+        failures.power_off_count = count;
+
+        let reason = WorkloadChangeReason::Failed { count };
+        let detail = format!("{error}, because the VM was powered off ({reason})");
+        self.workloads.last_failures.insert(id, detail.clone());
+        self.record_workload_state(id, WorkloadState::Failed, detail, Some(reason));
+
+        if count >= MAX_FAILURES {
+            let workload = self.named_workload(id);
+            let host = self.host_name(self.me.host);
+            let message = format!(
+                "workload {workload} failed {count} times on {host}: its VM was powered off, from inside or through \
+                 libvirt, and is started there again each time. To keep it off, run `palisade workload stop {workload}`"
+            );
+            self.alarms.raise(&mut self.actions, (id, AlarmCode::WorkloadFailed), message);
+        }
     }
 
     /// Counts a failure after which this host refuses the workload, however few failures there were before.

@@ -73,6 +73,9 @@ pub(super) struct Guest {
     pub(super) has_arrived: bool,
     #[serde(default)]
     pub(super) storage_loss: GuestStorageLoss,
+    /// Whether libvirt reports that the guest's last process was powered off on purpose.
+    #[serde(default)]
+    pub(super) was_powered_off: bool,
 }
 
 impl Guest {
@@ -83,6 +86,7 @@ impl Guest {
         self.migration = None;
         self.is_arriving = false;
         self.has_arrived = false;
+        self.was_powered_off = false;
     }
 }
 
@@ -147,9 +151,13 @@ impl Engine {
 
     fn apply_guest_condition(&mut self, workload: &Workload, condition: GuestCondition) {
         let id = workload.id;
+        self.guest_mut(id).was_powered_off = condition == GuestCondition::PoweredOff;
         match condition {
             GuestCondition::ShutDown => self.apply_guest_shutdown(workload),
-            GuestCondition::Ordinary | GuestCondition::MigratedAway | GuestCondition::Arrived => {
+            GuestCondition::Ordinary
+            | GuestCondition::PoweredOff
+            | GuestCondition::MigratedAway
+            | GuestCondition::Arrived => {
                 let guest = self.guest_mut(id);
                 guest.pause = None;
                 guest.has_arrived = condition == GuestCondition::Arrived;
@@ -441,6 +449,7 @@ impl Engine {
             GuestCondition::PausedByHand
             | GuestCondition::Ordinary
             | GuestCondition::ShutDown
+            | GuestCondition::PoweredOff
             | GuestCondition::MigratedAway
             | GuestCondition::Arrived => {
                 format!("it was paused outside Palisade. To resume it, run `virsh resume {domain}`")

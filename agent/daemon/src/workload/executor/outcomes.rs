@@ -168,6 +168,7 @@ impl WorkloadExecutor {
         let should_report = match condition {
             GuestCondition::Ordinary
             | GuestCondition::ShutDown
+            | GuestCondition::PoweredOff
             | GuestCondition::MigratedAway
             | GuestCondition::Arrived => condition != previous,
             GuestCondition::StorageFailed(_)

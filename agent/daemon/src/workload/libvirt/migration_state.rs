@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use nix::time::{ClockId, clock_gettime};
 use palisade_client::guests::has_arrived_by_migration;
 use palisade_core::guest::GuestCondition;
-use palisade_libvirt::{DomainState, PauseReason, SYSTEM_URI, has_migrated};
+use palisade_libvirt::{DomainState, PauseReason, SYSTEM_URI, has_migrated, was_powered_off};
 
 use super::super::STATUS_TIMEOUT;
 use super::virsh::Virsh;
@@ -37,6 +37,8 @@ pub(super) struct MigrationState {
     is_managed_save: bool,
     /// Whether the agent has stopped or killed the guest since the last poll.
     was_stopped_by_agent: bool,
+    /// Whether an administrator or the guest itself has ended the guest's latest process.
+    was_powered_off: bool,
 }
 
 impl MigrationState {
@@ -53,6 +55,7 @@ impl MigrationState {
     /// Records that the agent is stopping or killing the guest.
     pub(super) fn note_stop(&mut self) {
         self.is_memory_saved = false;
+        self.was_powered_off = false;
         self.was_stopped_by_agent = true;
     }
 
@@ -94,15 +97,22 @@ impl MigrationState {
             (None, false) => has_migrated_away,
         };
         let is_managed_save = is_saved && (self.is_managed_save || saved_memory_path(virsh).exists());
+        let was_powered_off = if may_have_just_exited {
+            !self.was_stopped_by_agent && read_log_tail(virsh).is_some_and(|log| was_powered_off(&log))
+        } else {
+            self.was_powered_off && !has_process
+        };
         *self = Self {
             had_process: Some(has_process),
             changed_by_migration,
             is_memory_saved: is_saved,
             is_managed_save,
             was_stopped_by_agent: false,
+            was_powered_off,
         };
         match (changed_by_migration, has_process) {
             (false, _) if is_saved => GuestCondition::SavedToFile,
+            (false, _) if was_powered_off => GuestCondition::PoweredOff,
             (false, _) => GuestCondition::Ordinary,
             (true, true) => GuestCondition::Arrived,
             (true, false) => GuestCondition::MigratedAway,
@@ -135,17 +145,18 @@ fn was_saved_in_this_boot(virsh: &Virsh) -> bool {
 
 /// Returns the state that libvirt has logged for the last exit of the guest's process.
 pub(super) fn final_state_from_log(virsh: &Virsh) -> Option<DomainState> {
+    DomainState::from_log(&read_log_tail(virsh)?)
+}
+
+/// Returns the end of the guest's log. Without a readable log, the callers have to ask libvirt or assume an
+/// ordinary exit.
+fn read_log_tail(virsh: &Virsh) -> Option<String> {
     if virsh.uri != SYSTEM_URI {
         return None;
     }
-    let tail = read_log_tail(virsh).ok()?;
-    DomainState::from_log(&String::from_utf8_lossy(&tail))
-}
-
-fn read_log_tail(virsh: &Virsh) -> std::io::Result<Vec<u8>> {
-    let mut file = File::open(format!("{LOG_FOLDER}/{}.log", virsh.name()))?;
-    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_TAIL_BYTES)))?;
+    let mut file = File::open(format!("{LOG_FOLDER}/{}.log", virsh.name())).ok()?;
+    file.seek(SeekFrom::Start(file.metadata().ok()?.len().saturating_sub(LOG_TAIL_BYTES))).ok()?;
     let mut tail = Vec::new();
-    file.take(LOG_TAIL_BYTES).read_to_end(&mut tail)?;
-    Ok(tail)
+    file.take(LOG_TAIL_BYTES).read_to_end(&mut tail).ok()?;
+    Some(String::from_utf8_lossy(&tail).into_owned())
 }
