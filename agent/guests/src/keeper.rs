@@ -181,8 +181,6 @@ impl GuestKeeper {
         let keeper = Arc::clone(self);
         spawn("hosts", move || cluster::follow_cluster_status(&keeper));
         let keeper = Arc::clone(self);
-        spawn("links", move || dead_links::follow_health_findings(&keeper));
-        let keeper = Arc::clone(self);
         spawn("poll", move || {
             for round in 0..usize::MAX {
                 keeper.poll(round);

@@ -14,7 +14,7 @@ use palisade_os::sync::lock;
 use palisade_os::wait;
 
 use super::guest::GuestThreadMessage;
-use super::{GuestKeeper, POLL_INTERVAL};
+use super::{GuestKeeper, POLL_INTERVAL, dead_links};
 use crate::state::restored_location::RestoredLocations;
 
 /// How often the other hosts are queried while no guest moves, and this host knows the location of every
@@ -100,7 +100,11 @@ pub(super) fn follow_cluster_status(keeper: &GuestKeeper) {
     let mut status_changes = StatusWatcher::new(status_watch::TRIGGER_FILE);
     loop {
         let pause = match read_local_status() {
-            Some(status) => follower.update(keeper, &status),
+            Some(status) => {
+                let pause = follower.update(keeper, &status);
+                dead_links::update(keeper, &status);
+                pause
+            }
             None => POLL_INTERVAL,
         };
         status_changes.wait(pause);

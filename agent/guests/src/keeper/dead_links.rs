@@ -6,19 +6,15 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
 
 use palisade_client::health::PartReport;
-use palisade_client::{AGENT_SOCKET, routes};
+use palisade_client::{AGENT_SOCKET, Status, routes};
+use palisade_core::record::AlarmCode;
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::sync::lock;
-use palisade_os::wait;
 
 use super::GuestKeeper;
 use crate::requirements::required_interfaces;
-
-/// How often the agent is asked for its findings. The health checks themselves run less often by default.
-const QUERY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A message for each dead link of this host, by the name of the bridge or interface.
 #[derive(Default)]
@@ -34,14 +30,20 @@ impl DeadLinks {
     }
 
     /// Returns `None` if this host's agent does not answer.
-    fn query() -> Option<Self> {
+    fn query(status: &Status) -> Option<Self> {
+        // A dead link raises an alarm, so a healthy host needs no query.
+        let has_faulty_part = status
+            .active_alarms()
+            .any(|alarm| matches!(alarm.code, AlarmCode::HostPartFaulty | AlarmCode::HostFailing));
+        if !has_faulty_part {
+            return Some(Self::default());
+        }
         let socket = Path::new(AGENT_SOCKET);
         let local_parts = routes::host_usage().send(socket).ok()?.parts;
         if !local_parts.iter().any(is_dead_link) {
             return Some(Self::default());
         }
 
-        let status = routes::status().send(socket).ok()?;
         let mut peer_parts = BTreeMap::new();
         for peer in status.view.iter().filter(|host| **host != status.host) {
             // A host that does not answer is not known to have the link.
@@ -74,14 +76,11 @@ fn is_dead_link(part: &PartReport) -> bool {
     part.reading.breaks_network && part.has_active_finding() && part.last_reading_state.is_finding()
 }
 
-/// Keeps [`GuestKeeper::dead_links`] up to date. Never returns.
-pub(super) fn follow_health_findings(keeper: &GuestKeeper) {
-    loop {
-        // While the agent does not answer, the previous findings are the best that is known.
-        if let Some(dead_links) = DeadLinks::query() {
-            *lock(&keeper.dead_links) = dead_links;
-        }
-        wait::pause(QUERY_INTERVAL);
+/// Updates [`GuestKeeper::dead_links`] after the keeper has read this host's `status`.
+pub(super) fn update(keeper: &GuestKeeper, status: &Status) {
+    // While the agent does not answer, the previous findings are the best that is known.
+    if let Some(dead_links) = DeadLinks::query(status) {
+        *lock(&keeper.dead_links) = dead_links;
     }
 }
 
