@@ -120,6 +120,9 @@ pub(super) fn run(options: &Options) -> CommandResult {
     crate::pacemaker::reject_shared_workloads(&hosts, plan.new_config.cluster())?;
     reject_service_on_other_hosts(&facts, &chosen_hosts)?;
     check_hosts_can_run(&hosts, &chosen_hosts, &plan, name)?;
+    if is_cluster_running {
+        check_first_host_accepts(&plan, name)?;
+    }
 
     print(&plan.describe(is_cluster_running));
     require_confirmation(options.yes)?;
@@ -203,6 +206,25 @@ fn check_hosts_can_run(
         obstacles.extend(reasons.map(|(_, reason)| format!("{name} cannot run on {}: {reason}", host.name)));
     }
     fail_on_obstacles(obstacles)
+}
+
+/// Fails if the service has local data, and would not start on the first of its hosts, which has that data.
+fn check_first_host_accepts(plan: &WorkloadAddPlan, name: &str) -> Result<(), CommandError> {
+    let [first_host, _, ..] = plan.hosts.as_slice() else { return Ok(()) };
+    if plan.host_local_data.is_empty() {
+        return Ok(());
+    }
+    let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
+    let obstacle = if !status.view.contains(first_host) {
+        "is not a member"
+    } else if status.host_named(first_host).is_some_and(|host| host.drained) {
+        "is drained"
+    } else {
+        return Ok(());
+    };
+    Err(CommandError::failed(format!(
+        "{first_host} {obstacle}, so {name} would start on another host, where its data may be stale or missing. Nothing was changed. Repeat this command when {first_host} takes workloads again"
+    )))
 }
 
 /// Fails if there are any `obstacles`, which are reasons why a host cannot run the workload.
