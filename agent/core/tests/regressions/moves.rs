@@ -435,14 +435,15 @@ fn a_move_that_cannot_unmount_starts_the_workload_again_and_can_be_repeated() {
 
 #[test]
 fn a_drain_that_cannot_unmount_keeps_the_workload_and_tries_again_later() {
-    let mut bench = coordinator_running(&unrestricted_cluster(), &[WORKLOAD]);
+    let current_agents = |heartbeat: &mut Heartbeat| heartbeat.max_wire_version = u8::MAX;
+    let mut bench = coordinator_with_peers(&unrestricted_cluster(), &[WORKLOAD], current_agents);
     bench.drain_host(HOST_A, true).unwrap();
-    bench.run_with_peers(500, &peers());
+    bench.run_editing_peers(500, current_agents);
     assert_eq!(actions_after_blocked_stop(&mut bench), [(WORKLOAD, WorkloadAction::Start)]);
     bench.report(WorkloadReport::Started);
-    bench.run_with_peers(290_000, &peers());
+    bench.run_editing_peers(290_000, current_agents);
     assert!(bench.workload_actions.is_empty() && bench.has_alarm("bash (pid 7)"));
-    bench.run_with_peers(15_000, &peers());
+    bench.run_editing_peers(15_000, current_agents);
     assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Stop)]);
 }
 
