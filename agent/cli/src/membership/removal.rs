@@ -64,6 +64,11 @@ pub(crate) fn remove(
     let emptied_site = cluster.sites.iter().find(is_emptied);
     let changed = edit_or_advise_manual_push(before, |edit| {
         edit.remove_hosts(&names);
+        // Without a running cluster, no agent sees the hosts leave. The higher revision shows that this
+        // removal has been checked.
+        if status.as_ref().is_none_or(|status| !status.quorate) {
+            edit.set_revision(cluster.revision.wrapping_add(1));
+        }
         if let Some(site) = emptied_site {
             edit.remove_sites(&site.name);
         }
