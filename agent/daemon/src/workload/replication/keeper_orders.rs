@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use palisade_client::replication::{ReplicaKeeperCommand, ReplicaKeeperMessage};
 use palisade_core::action::{ReplicaOrder, ReplicaReport};
+use palisade_proto::replication::ReplicaState;
 
 /// The state of the orders and commands for one keeper.
 #[derive(Debug)]
@@ -160,6 +161,9 @@ fn stays_open(order: &ReplicaOrder, report: &ReplicaReport) -> bool {
             ReplicaOrder::AwaitCatchUp { order_number: ordered, .. },
             ReplicaReport::CaughtUp { order_number: completed, .. },
         ) => ordered != completed,
+        // A rebuild that was already running has satisfied the order. If the order were repeated to the next
+        // keeper, it would remove a healthy replica.
+        (ReplicaOrder::Rebuild, ReplicaReport::FoundOnDisk { state: ReplicaState::Partial, .. }) => false,
         (ReplicaOrder::Rebuild, report) => *report != ReplicaReport::CannotFollow,
         // These are never repeated. If a replica still needs to be reinitialised, the keeper reports that,
         // and the engine orders it again.
@@ -315,6 +319,17 @@ mod tests {
                 Some(ReplicaKeeperCommand::Order(role)) => self.role = Some(role),
                 Some(ReplicaKeeperCommand::Configure(_) | ReplicaKeeperCommand::OtherReplicas(_)) | None => {}
             }
+        }
+    }
+
+    #[test]
+    fn a_rebuild_order_is_not_repeated_once_a_running_rebuild_has_ended() {
+        for (state, is_repeated) in [(ReplicaState::Usable, true), (ReplicaState::Partial, false)] {
+            let mut orders = KeeperOrders::new(false);
+            orders.record_order(&ReplicaOrder::Rebuild);
+            let report = ReplicaReport::FoundOnDisk { state, sync_set: SyncSet::default() };
+            orders.handle_message(&ReplicaKeeperMessage::Report(report));
+            assert_eq!(orders.initial_commands([]).len(), usize::from(is_repeated), "{state:?}");
         }
     }
 
