@@ -37,7 +37,7 @@ pub(crate) struct ReplicaFile {
     /// The sync set of a usable replica whose rebuild has begun, but has not changed the data yet. If that
     /// rebuild is interrupted, the replica becomes usable again with this sync set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) sync_set_before_rebuild: Option<SyncSet>,
+    pub(crate) sync_set_before_rebuild: Option<Box<SyncSet>>,
 }
 
 /// Allows deleting the replica file by its reserved name, even if its content is damaged.
@@ -80,14 +80,14 @@ impl ReplicaFile {
         let mut partial = Self::new(self.host, ReplicaState::Partial, SyncSet::default());
         // Without a stored sync set, the agent would mistake the old replica for the result of the rebuild.
         if self.state == ReplicaState::Usable && self.sync_set != SyncSet::default() {
-            partial.sync_set_before_rebuild = Some(self.sync_set.clone());
+            partial.sync_set_before_rebuild = Some(Box::new(self.sync_set.clone()));
         }
         partial
     }
 
     /// Returns the file from before the rebuild, if the replica was usable then and has not been changed.
     pub(crate) fn before_rebuild(&self) -> Option<Self> {
-        let sync_set = self.sync_set_before_rebuild.clone()?;
+        let sync_set = *self.sync_set_before_rebuild.clone()?;
         Some(Self::new(self.host, ReplicaState::Usable, sync_set))
     }
 
