@@ -17,6 +17,7 @@ use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_core::record::{AdminChange, Event};
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use palisade_proto::message::{AdminOrders, HostMaintenance, IncarnationSet, WitnessVerdict};
+use palisade_proto::wire::{HEARTBEAT_VERSION, POWER_DEBT_VERSION};
 use palisade_proto::{
     ColdStartId, Duration, HostId, Incarnation, Time, WitnessAnswer, WitnessRequest, WitnessRequestKind,
     WorkloadId,
@@ -601,4 +602,25 @@ fn safe_9_a_host_that_cannot_kill_a_workload_stays_silent_while_it_hears_a_membe
         bench.receive(heartbeat);
     }
     assert!(bench.sent_heartbeats.is_empty());
+}
+
+#[test]
+fn safe_9_a_host_that_cannot_kill_a_workload_falls_silent_when_its_link_to_a_member_comes_up() {
+    // An agent of 0.5 ignores the busy workloads of a joining host, so its quorum does not matter.
+    for (is_quorate, wire_version) in [(true, HEARTBEAT_VERSION), (false, POWER_DEBT_VERSION)] {
+        let mut bench = booting_with_unreadable_workload();
+        bench.advance(11_000);
+        assert!(!bench.sent_heartbeats.is_empty());
+
+        let mut member_heartbeat = bench.heartbeat_from(incarnation(HOST_B, 1), 1, &[]);
+        member_heartbeat.quorate = is_quorate;
+        member_heartbeat.max_wire_version = wire_version;
+        bench.sent_heartbeats.clear();
+        for seq in 1..=30 {
+            member_heartbeat.seq = seq;
+            bench.receive(member_heartbeat.clone());
+            bench.advance(1_000);
+        }
+        assert!(bench.sent_heartbeats.is_empty(), "version {wire_version}");
+    }
 }

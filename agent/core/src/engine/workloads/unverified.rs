@@ -3,13 +3,14 @@
 //! A joining host stays silent until it knows that no workload runs on it (SAFE-9). After a power failure,
 //! one workload whose state cannot be read would then keep the cluster from forming, and all other workloads
 //! would stay down too. So a host that hears no running cluster gives up waiting, and joins with that
-//! workload *unverified*. The host keeps trying to kill the workload, and reports it as busy from its first heartbeat
-//! on. No host starts the workload until the kill has succeeded (SAFE-1).
+//! workload *unverified*. The host keeps trying to kill the workload, and reports it as busy from its first
+//! heartbeat on. No host starts the workload until the kill has succeeded (SAFE-1).
 //!
 //! A host that hears a member with a quorum keeps waiting. The cluster runs without that host, and its report
 //! would only prevent the members from restarting the workload.
 
 use palisade_proto::message::MemberPresence;
+use palisade_proto::wire::POWER_DEBT_VERSION;
 use palisade_proto::{Duration, Heartbeat, Time, WorkloadId, WorkloadSet};
 use serde::{Deserialize, Serialize};
 
@@ -24,7 +25,7 @@ const VERIFICATION_TIMEOUT: Duration = Duration::secs(10);
 pub(super) struct UnverifiedWorkloads {
     /// The workloads that this joining host is still killing, and that no longer keep it from joining.
     workloads: WorkloadSet,
-    /// When this joining host last received a heartbeat from a member with a quorum.
+    /// When this joining host last received a heartbeat that restarted its wait.
     member_heard_at: Option<Time>,
 }
 
@@ -35,11 +36,22 @@ impl UnverifiedWorkloads {
 }
 
 impl Engine {
-    /// Notes the heartbeat of a member that has a quorum. A silent host cannot tell whether a heartbeat is fresh, but an old
-    /// one can only prolong the wait.
+    /// Restarts the wait if `heartbeat` comes from a member that has a quorum, or that is too old to respect
+    /// the busy workloads of a joining host. A silent host cannot tell whether a heartbeat is fresh, but an
+    /// old one can only prolong the wait.
     pub(in crate::engine) fn note_member_heard(&mut self, heartbeat: &Heartbeat) {
-        if heartbeat.quorate {
-            self.workloads.unverified.member_heard_at = Some(self.now);
+        let is_old_member = heartbeat.presence == MemberPresence::Admitted
+            && heartbeat.max_wire_version <= POWER_DEBT_VERSION;
+        if !heartbeat.quorate && !is_old_member {
+            return;
+        }
+        self.workloads.unverified.member_heard_at = Some(self.now);
+
+        // The link may only just have come up. No peer counts on this host yet, so it can fall silent again.
+        if self.peers.all().all(|peer| peer.last_accepted.is_none()) {
+            for id in std::mem::take(&mut self.workloads.unverified.workloads).iter() {
+                self.workloads.not_checked_yet.insert(id);
+            }
         }
     }
 
