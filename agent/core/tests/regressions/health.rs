@@ -476,6 +476,23 @@ fn a_failed_storage_does_not_move_workloads_that_do_not_use_it() {
 }
 
 #[test]
+fn a_workload_that_cannot_unmount_does_not_start_again_on_its_failed_storage() {
+    let config = config_with_probes("").replace("[[workload]]\n", "[[workload]]\nstorage = [\"other\"]\n");
+    let mut bench = healthy_member_of(parse_cluster(&config), |_| ());
+    bench.fail_probe("disk");
+    bench.run_with_failures_on_b(5_000, &[]);
+    assert_eq!(std::mem::take(&mut bench.workload_actions), [(WorkloadId(0), WorkloadAction::Stop)]);
+
+    bench.report(WorkloadReport::StopBlocked("/x is in use by bash (pid 7)".to_owned()));
+    bench.run_with_failures_on_b(2_000, &[]);
+    assert!(!bench.workload_actions.contains(&(WorkloadId(0), WorkloadAction::Start)));
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::PartlyRunning("mounted".to_owned())));
+    bench.report(WorkloadReport::StopFailed("/x is in use".to_owned()));
+    bench.run_with_failures_on_b(2_000, &[]);
+    assert!(bench.has_rebooted(), "only a reboot releases the workload for another host");
+}
+
+#[test]
 fn a_report_only_probe_raises_an_alarm_and_moves_no_workload() {
     let mut bench = healthy_member("");
     bench.fail_probe("rack");

@@ -5,7 +5,6 @@
 //! while the file system is mounted here (SAFE-1). So unless the workload is meant to stay stopped, this host
 //! abandons the move, and starts the workload again under the claim that it still holds.
 
-use palisade_proto::message::HealthClass;
 use palisade_proto::{Duration, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
 
@@ -56,7 +55,7 @@ impl Engine {
         for (id, BlockedStop { retry_at, .. }) in self.workloads.blocked_stops.clone() {
             match self.workloads.phase(id) {
                 Some(WorkloadPhase::Stopping { has_kill_failed: true, .. }) => {
-                    self.restart_after_blocked_stop(id)
+                    self.restart_after_blocked_stop(id);
                 }
                 Some(WorkloadPhase::Running) if self.now < retry_at => {}
                 Some(
@@ -100,11 +99,11 @@ impl Engine {
         self.has_unsent_changes = true;
     }
 
-    /// Returns the reason why this host keeps a workload whose stop was blocked. A host with a failed probe
-    /// does not keep it, so that the probe's remedy still applies.
+    /// Returns the reason why this host keeps a workload whose stop was blocked. It does not keep a workload
+    /// that a failed probe affects, so that the probe's remedy still applies.
     pub(super) fn describe_blocked_stop(&self, id: WorkloadId) -> Option<String> {
         let BlockedStop { cause, .. } = self.workloads.blocked_stops.get(&id)?;
-        if self.own_health() == HealthClass::Failed {
+        if self.worst_failure_affecting(self.cluster.workload(id)?).is_some() {
             return None;
         }
         let host = self.host_name(self.me.host);
