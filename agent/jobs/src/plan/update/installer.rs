@@ -25,7 +25,7 @@ pub(super) fn run(
 ) -> Result<Option<String>, JobError> {
     let description = format!("Palisade update, {run_label}");
     let started_at = Instant::now();
-    loop {
+    while started_at.elapsed() <= limit {
         // A failed query is retried, because systemd does not answer while its own package is updated.
         let properties =
             run.query(&mut systemctl(&["show", "--property=ActiveState,Description,InvocationID,Job", UNIT]));
@@ -55,14 +55,12 @@ pub(super) fn run(
                     .into());
                 }
             }
-            _ if started_at.elapsed() > limit => {
-                let minutes = limit.as_secs().div_ceil(60);
-                return Err(format!("the update did not finish within {minutes} min, and is still running. See `journalctl -u palisade-update` on that host").into());
-            }
             _ => {}
         }
         run.pause(POLL_INTERVAL)?;
     }
+    let minutes = limit.as_secs().div_ceil(60);
+    Err(format!("the update did not finish within {minutes} min, and is still running. See `journalctl -u palisade-update` on that host").into())
 }
 
 fn start_unit(run: &JobRun<'_>, description: &str, argv: &[String]) -> Result<(), JobError> {
