@@ -47,10 +47,15 @@ pub(super) fn choose_after_boot_or_stop(file: AgentSetup, path: &Path) -> Startu
     StartupConfig { setup: file, file_error: None }
 }
 
-/// Chooses between the valid `file` and the `active` configuration. The caller has checked all isolating
-/// edits except those of the keys.
+/// Chooses between the valid `file` and the `active` configuration. For a member, the caller has checked all
+/// isolating edits except those of the keys.
 pub(super) fn choose_after_restart(file: AgentSetup, active: &ConfigWithText, path: &Path) -> StartupConfig {
-    if !have_compatible_keys(active.cluster(), &file.cluster) && is_member() {
+    let must_keep_active = if is_member() {
+        !have_compatible_keys(active.cluster(), &file.cluster)
+    } else {
+        accepted::is_marked_unpushed(file.config.text()) && is_isolating(active.cluster(), &file.cluster)
+    };
+    if must_keep_active {
         return prefer_previous(file, active.clone(), path);
     }
     StartupConfig { setup: file, file_error: None }
