@@ -1,7 +1,7 @@
 #!/bin/sh
 # `palisade host update` runs this on each host.
 #   update install        installs all updates with apt or dnf. It asks nothing, removes no package, and keeps changed configuration files
-#   update needs-reboot   prints why the host needs a reboot, or nothing
+#   update needs-reboot   prints why the host needs a reboot, or nothing. It fails if the updated agent rejects the configuration
 set -eu
 export LC_ALL=C
 
@@ -46,6 +46,16 @@ with_dnf() {
     echo "all updates are installed"
 }
 
+# The package leaves the previous agent running if the new one rejects the configuration. The update has then not taken effect, and after a
+# reboot, the new agent might not start or might refuse workloads.
+check_agent() {
+    readlink "/proc/$(systemctl show --value --property=MainPID palisade.service)/exe" | grep -q ' (deleted)$' || return 0
+    # Exit status 3: the configuration is valid, and this host lacks something for a workload.
+    /usr/bin/palisade check config >/dev/null 2>&1 || [ $? = 3 ] ||
+        fail "the agent still runs the previous version, because the new one rejects the configuration. On that host, fix what 'palisade check config' reports, then run 'systemctl restart palisade'"
+    echo "the agent still runs the previous version"
+}
+
 case ${1-} in
 install)
     if command -v apt-get >/dev/null; then
@@ -57,6 +67,7 @@ install)
     fi
     ;;
 needs-reboot)
+    check_agent
     # Debian itself leaves no file for a new kernel.
     booted=$(sed -n 's/^btime //p' /proc/stat)
     find /boot -maxdepth 1 -type f -name 'vmlinu*' -newerct "@$booted" -printf '%f is new\n' 2>/dev/null || true
