@@ -243,7 +243,13 @@ impl ReplicaStore for PostgresReplica {
     fn shut_down(&mut self) -> Result<(), String> {
         if let Some(keeper) = &mut self.keeper {
             keeper.upkeep = None;
-            keeper.wal_positions.save(&keeper.state_machine.positions, wal_positions::SaveUrgency::AtOnce);
+            // During a rebuild, the positions in memory are blank. The old replica still needs its own,
+            // because it becomes usable again if the rebuild is interrupted (SAFE-13).
+            if !matches!(keeper.state_machine.role, KeeperRole::Rebuilding(_)) {
+                keeper
+                    .wal_positions
+                    .save(&keeper.state_machine.positions, wal_positions::SaveUrgency::AtOnce);
+            }
         }
         stop_and_remove_slots(&self.server)
     }
