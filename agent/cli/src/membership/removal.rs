@@ -84,7 +84,7 @@ pub(crate) fn remove(
     let reachable = || leaving.iter().filter(|leaving_host| leaving_host.connection_error.is_none());
     push_with_files(&hosts, changed.config.cluster(), text, &[], Some(&reason), &|reports| {
         confirm_changes(before, &changed.diff, &effects, reports, assume_yes)?;
-        hosts.config_base().check_unchanged()?;
+        hosts.lock_config()?;
         if let Some(status) = &status {
             drain(&leaving)?;
             reachable().try_for_each(|leaving_host| stop_agent(&hosts, &leaving_host.host))?;
