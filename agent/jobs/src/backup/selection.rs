@@ -112,7 +112,7 @@ pub(super) fn select_for_restore(
                 && filter.repository.is_none()
             {
                 return Err(format!(
-                    "{other_location} may have newer writes than {location}, but its WAL cannot be listed. To restore without it, add --repository {location}"
+                    "{other_location} may have newer writes than {location}, but its WAL cannot be listed. To restore without it, add --repository {location}. In a plan, run that restore by hand, and then skip the step"
                 )
                 .into());
             }
