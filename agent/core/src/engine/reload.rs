@@ -53,15 +53,19 @@ impl Engine {
             && self.heard_peers().any(|accepted| accepted.heartbeat.config_digest == digest)
     }
 
-    /// Whether `file` lacks a host of the configuration in use, and a peer already runs with it.
+    /// Whether `file` lacks a host of the configuration in use, and a member already runs with it.
     ///
     /// This happens if the host was removed by hand while this agent was stopped. The agent has then started
-    /// with its previous configuration, and has to reload the file before it can join.
+    /// with its previous configuration, and has to reload the file before it can join. A joining peer is not
+    /// followed, because it may return to our configuration at the same moment.
     #[must_use]
     pub fn has_missed_host_removal(&self, file: &Cluster) -> bool {
+        let digest = file.digest();
         !self.is_admitted()
             && self.cluster.hosts.iter().any(|host| file.host(host.id).is_none())
-            && self.is_used_by_peer(file)
+            && self.heard_peers().map(|accepted| &accepted.heartbeat).any(|heartbeat| {
+                heartbeat.presence == MemberPresence::Admitted && heartbeat.config_digest == digest
+            })
     }
 
     /// Whether no cluster is running, and a host that is waiting to form one uses the configuration `other`

@@ -66,8 +66,16 @@ fn a_removal_that_a_peer_has_accepted_is_accepted() {
     let mut bench = waiting_for_c("");
     bench.advance(50);
     let mut heartbeat = joining_heartbeat(&bench, peers()[0], None);
-    heartbeat.config_digest = parse_cluster(&config_text(2, "", &[0])).digest();
+    let file = parse_cluster(&config_text(2, "", &[0]));
+    heartbeat.config_digest = file.digest();
+    bench.receive(heartbeat.clone());
+    assert!(!bench.engine.has_missed_host_removal(&file), "b may still revert its edit");
+
+    bench.advance(50);
+    heartbeat.seq = bench.peer_seq();
+    heartbeat.presence = MemberPresence::Admitted;
     bench.receive(heartbeat);
+    assert!(bench.engine.has_missed_host_removal(&file));
     assert_eq!(reload_without_c(&mut bench, ""), Ok(()));
 }
 
