@@ -2,6 +2,8 @@
 //!
 //! The queries run in a thread of their own, because a query to a failed host takes a long time.
 
+mod peer_answers;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -13,6 +15,7 @@ use palisade_core::guest::GuestStateLocation;
 use palisade_os::sync::lock;
 use palisade_os::wait;
 
+use self::peer_answers::PeerAnswers;
 use super::guest::GuestThreadMessage;
 use super::{GuestKeeper, POLL_INTERVAL, dead_links};
 use crate::state::restored_location::RestoredLocations;
@@ -22,9 +25,11 @@ use crate::state::restored_location::RestoredLocations;
 const PEER_QUERY_INTERVAL: Duration = Duration::from_secs(15);
 /// How often the other hosts are queried while guests are moving.
 const PEER_QUERY_INTERVAL_DURING_MOVES: Duration = Duration::from_secs(5);
-/// How long a start waits for the first query of a host that has just become reachable.
-const FIRST_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-const FIRST_QUERY_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How often the other hosts are queried while starts are waiting for their answers.
+const PEER_QUERY_INTERVAL_BEFORE_STARTS: Duration = Duration::from_secs(1);
+/// How long one attempt to start a guest waits for those answers.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const ANSWER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The location of a guest's state according to another host.
 #[derive(Clone, PartialEq, Eq)]
@@ -50,8 +55,7 @@ pub(super) struct ClusterGuestView {
     pub(super) state_locations: BTreeMap<String, ReportedLocation>,
     /// The state locations that restores have announced.
     pub(super) restored_locations: RestoredLocations,
-    /// Whether each reachable host has been queried since it became reachable.
-    has_queried_all_hosts: bool,
+    peer_answers: PeerAnswers,
 }
 
 fn read_local_status() -> Option<Status> {
@@ -77,15 +81,31 @@ pub(super) fn is_running_locally(keeper: &GuestKeeper, workload: &str) -> bool {
 
 /// Returns the state locations that restores have announced up to this moment, for a start that must not miss
 /// any. After a boot, only the other hosts may know of a restore, so this waits for their answers.
-pub(super) fn read_restored_locations(keeper: &GuestKeeper) -> RestoredLocations {
-    wait::until_true(FIRST_QUERY_TIMEOUT, FIRST_QUERY_POLL_INTERVAL, || {
-        lock(&keeper.cluster_view).has_queried_all_hosts
-    });
-    // If the agent does not answer, the cached notes are the best that is known.
-    let local_notes = routes::note_heads().send(Path::new(AGENT_SOCKET)).unwrap_or_default();
+pub(super) fn read_restored_locations(keeper: &GuestKeeper) -> Result<RestoredLocations, String> {
+    let check_answers = || lock(&keeper.cluster_view).peer_answers.check_sufficient(Instant::now());
+    // The view can lag by a second. A host that has just regained its quorum alone has no peer to wait for.
+    let needs_no_answer = || {
+        let Some(status) = read_local_status() else { return false };
+        status.view.iter().all(|host| *host == status.host)
+    };
+    if check_answers().is_err()
+        && !needs_no_answer()
+        && !wait::until_true(ANSWER_TIMEOUT, ANSWER_POLL_INTERVAL, || check_answers().is_ok())
+    {
+        check_answers()?;
+    }
+    // The status has the notes too, even if the disk fails, but it is more expensive to fetch.
+    let local_notes = match routes::note_heads().send(Path::new(AGENT_SOCKET)) {
+        Ok(heads) => heads,
+        Err(_) => {
+            read_local_status()
+                .ok_or("the agent does not say whether the VM was restored to another directory")?
+                .notes
+        }
+    };
     let mut restored = lock(&keeper.cluster_view).restored_locations.clone();
     restored.merge(&local_notes);
-    restored
+    Ok(restored)
 }
 
 /// Keeps [`GuestKeeper::cluster_view`] up to date. Never returns.
@@ -96,6 +116,7 @@ pub(super) fn follow_cluster_status(keeper: &GuestKeeper) {
         state_locations: BTreeMap::new(),
         restored_locations: RestoredLocations::default(),
         reachable_hosts: Vec::new(),
+        peer_answers: PeerAnswers::default(),
     };
     let mut status_changes = StatusWatcher::new(status_watch::TRIGGER_FILE);
     loop {
@@ -118,6 +139,7 @@ struct StatusFollower {
     restored_locations: RestoredLocations,
     /// The hosts that were reachable at the previous update.
     reachable_hosts: Vec<String>,
+    peer_answers: PeerAnswers,
 }
 
 impl StatusFollower {
@@ -136,10 +158,15 @@ impl StatusFollower {
         }
         // A host that has just become reachable may know of a restore that this host has missed.
         if status.view.iter().any(|host| !self.reachable_hosts.contains(host)) {
-            lock(&keeper.cluster_view).has_queried_all_hosts = false;
             self.queried_peers_at = None;
         }
         self.reachable_hosts.clone_from(&status.view);
+        let was_awaiting_peers = self.peer_answers.is_awaiting_peers(Instant::now());
+        self.peer_answers.update(status, Instant::now());
+        lock(&keeper.cluster_view).peer_answers.clone_from(&self.peer_answers);
+        if !was_awaiting_peers && self.peer_answers.is_awaiting_peers(Instant::now()) {
+            self.queried_peers_at = None;
+        }
         // A restore outdates the locations that the other hosts have reported.
         if self.restored_locations.merge(&status.notes) {
             self.queried_peers_at = None;
@@ -155,7 +182,7 @@ impl StatusFollower {
             down_workloads: down.clone(),
             state_locations: self.state_locations.clone(),
             restored_locations: self.restored_locations.clone(),
-            has_queried_all_hosts: true,
+            peer_answers: self.peer_answers.clone(),
         };
         let previous = std::mem::replace(&mut *lock(&keeper.cluster_view), view);
 
@@ -186,7 +213,12 @@ impl StatusFollower {
         {
             self.query_interval = PEER_QUERY_INTERVAL;
             self.queried_peers_at = Some(Instant::now());
-            self.state_locations = query_state_locations(status, &mut self.restored_locations);
+            self.state_locations =
+                query_state_locations(status, &mut self.restored_locations, &mut self.peer_answers);
+            self.peer_answers.update(status, Instant::now());
+            if self.peer_answers.is_awaiting_peers(Instant::now()) {
+                self.query_interval = PEER_QUERY_INTERVAL_BEFORE_STARTS;
+            }
         }
         match self.queried_peers_at {
             Some(time) if !is_location_missing => {
@@ -220,15 +252,17 @@ fn down_guests(status: &Status) -> BTreeMap<String, bool> {
 }
 
 /// Asks the other hosts where each state is saved. The answer of the host that runs the guest takes
-/// precedence. The hosts' notes are added to `restored`.
+/// precedence. The hosts' notes are added to `restored`, and each host that answers is recorded in `answers`.
 fn query_state_locations(
     local_status: &Status,
     restored: &mut RestoredLocations,
+    answers: &mut PeerAnswers,
 ) -> BTreeMap<String, ReportedLocation> {
     let mut locations = BTreeMap::new();
     for peer in local_status.view.iter().filter(|host| **host != local_status.host) {
         let Ok(peer_status) = routes::status().for_host(peer).send(Path::new(AGENT_SOCKET)) else { continue };
         restored.merge(&peer_status.notes);
+        answers.record_answer(peer);
         for workload in &peer_status.workloads {
             let is_from_running_host = workload.running_host() == Some(&peer_status.host);
             for location in workload.guest.iter().flat_map(|guest| &guest.state_locations) {

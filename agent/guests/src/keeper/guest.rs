@@ -136,7 +136,7 @@ impl GuestThread {
         deadline: Instant,
     ) -> Result<Option<GuestStartMethod>, String> {
         if matches!(request, GuestStep::PrepareStart) {
-            self.follow_restore(&cluster::read_restored_locations(&self.keeper))?;
+            self.follow_restore(&cluster::read_restored_locations(&self.keeper)?)?;
         }
         let source = if self.custody.uses_libvirt_definition() {
             DefinitionSource::Libvirt
