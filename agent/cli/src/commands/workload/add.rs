@@ -15,6 +15,7 @@ use std::process::ExitCode;
 
 use clap::{ArgGroup, Args};
 use palisade_client::AGENT_SOCKET;
+use palisade_client::status::HostHealth;
 use plan::{HealthCheckOption, WorkloadAddPlan};
 use trial::FailoverTrial;
 
@@ -215,10 +216,13 @@ fn check_first_host_accepts(plan: &WorkloadAddPlan, name: &str) -> Result<(), Co
         return Ok(());
     }
     let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
+    let host = status.host_named(first_host);
     let obstacle = if !status.view.contains(first_host) {
         "is not a member"
-    } else if status.host_named(first_host).is_some_and(|host| host.drained) {
+    } else if host.is_some_and(|host| host.drained) {
         "is drained"
+    } else if host.is_some_and(|host| host.health == Some(HostHealth::Failed)) {
+        "has a failed probe"
     } else {
         return Ok(());
     };
