@@ -8,7 +8,7 @@
 //! fencing by itself when the duration has elapsed. The other settings last until an operator ends them, even
 //! if their planned duration is over.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_proto::message::{AdminOrders, HostMaintenance, MAX_UNMANAGED, UnmanagedWorkload};
 use palisade_proto::wire::{MAINTENANCE_VERSION, UNMANAGED_VERSION};
@@ -61,6 +61,27 @@ pub enum DisarmState {
         /// The latest time at which a disarm from before this host's boot can end, if there was one.
         latest_end: Option<Time>,
     },
+}
+
+/// The host or workload to which a lasting order applies, together with the kind of that order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum OrderSubject {
+    /// Whether this host is drained.
+    Drain(HostId),
+    /// Whether this host is in maintenance.
+    Maintenance(HostId),
+    /// Whether this workload is unmanaged.
+    Unmanage(WorkloadId),
+    /// Whether this workload must stay stopped.
+    Stop(WorkloadId),
+}
+
+/// The orders that this host has accepted, and that some other host has not adopted yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnconfirmedOrders {
+    pub(crate) subjects: BTreeSet<OrderSubject>,
+    /// How often the orders of other hosts have undone these.
+    pub(crate) repeat_count: u8,
 }
 
 /// The form of [`AdminState`] in the state file and in recordings.
@@ -262,6 +283,27 @@ impl AdminState {
         adopt_earlier_deadlines(&mut self.unmanaged_until, peer_unmanaged, now);
         false
     }
+
+    /// Gives or ends the order about `subject` as in `previous`. Returns `true` if that was a change.
+    pub(crate) fn restore(&mut self, subject: OrderSubject, previous: &Self) -> bool {
+        match subject {
+            OrderSubject::Drain(host) => {
+                let difference = (self.drained_host_mask ^ previous.drained_host_mask) & host_bit(host);
+                self.drained_host_mask ^= difference;
+                difference != 0
+            }
+            OrderSubject::Maintenance(host) => {
+                restore_deadline(&mut self.maintenance_until, host, &previous.maintenance_until)
+            }
+            OrderSubject::Unmanage(id) => {
+                let has_room =
+                    self.unmanaged_until.len() < MAX_UNMANAGED || self.unmanaged_until.contains_key(&id);
+                has_room && restore_deadline(&mut self.unmanaged_until, id, &previous.unmanaged_until)
+            }
+            // The engine's workload table has these orders.
+            OrderSubject::Stop(_) => false,
+        }
+    }
 }
 
 fn maintenance_deadlines(orders: &AdminOrders, now: Time) -> BTreeMap<HostId, Time> {
@@ -279,6 +321,14 @@ fn unmanaged_deadlines(orders: &AdminOrders, now: Time) -> BTreeMap<WorkloadId, 
 fn add_missing_deadlines<K: Ord>(local: &mut BTreeMap<K, Time>, peer: BTreeMap<K, Time>) {
     for (key, deadline) in peer {
         local.entry(key).or_insert(deadline);
+    }
+}
+
+/// Adds or removes `key` so that it is present exactly if `previous` has it. Returns `true` for a change.
+fn restore_deadline<K: Ord>(local: &mut BTreeMap<K, Time>, key: K, previous: &BTreeMap<K, Time>) -> bool {
+    match previous.get(&key) {
+        Some(deadline) => local.insert(key, *deadline).is_none(),
+        None => local.remove(&key).is_some(),
     }
 }
 

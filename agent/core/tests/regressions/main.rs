@@ -23,6 +23,7 @@ mod budget;
 mod cluster;
 mod cold_start;
 mod common;
+mod concurrent_orders;
 mod counterexamples;
 mod disturbances;
 mod doubts;

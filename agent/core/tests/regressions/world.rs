@@ -247,7 +247,11 @@ impl World {
                 ),
                 EngineAction::Exit(kind) => {
                     self.exits.push((host, kind));
-                    self.hosts.remove(&host);
+                    if kind == ExitKind::NewIncarnation {
+                        self.restart_agent(host);
+                    } else {
+                        self.hosts.remove(&host);
+                    }
                 }
                 EngineAction::CancelDeviceOrder(_)
                 | EngineAction::AskWitness(_)

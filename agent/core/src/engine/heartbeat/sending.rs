@@ -305,6 +305,7 @@ impl Engine {
             standby_promises: self.standby_promises(),
             ran_here_last: self.workloads.ran_here_last().iter().collect(),
             migrations: self.outgoing_migrations(),
+            unconfirmed_orders: self.operator_state.unconfirmed_orders().clone(),
         };
         if saved != self.heartbeat_sender.saved_state {
             self.heartbeat_sender.saved_state = saved.clone();

@@ -19,7 +19,7 @@ use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Time, mutant};
 
 use super::AlarmedHosts;
 use crate::action::RequestRefusedError;
-use crate::admin::{DisarmState, MAX_DISARM_DURATION, MAX_MAINTENANCE_DURATION, host_bit};
+use crate::admin::{DisarmState, MAX_DISARM_DURATION, MAX_MAINTENANCE_DURATION, OrderSubject, host_bit};
 use crate::engine::Engine;
 use crate::engine::alarms::AlarmScope;
 use crate::record::{self, AlarmCode, MaintenanceEntry, UnmanagedEntry};
@@ -176,6 +176,10 @@ impl Engine {
         let new_mask = if should_drain { old_mask | host_mask } else { old_mask & !host_mask };
         if new_mask != old_mask {
             self.operator_state.admin_state.drained_host_mask = new_mask;
+            let cluster = Arc::clone(&self.cluster);
+            for host in cluster.hosts.iter().filter(|host| (new_mask ^ old_mask) & host_bit(host.id) != 0) {
+                self.await_order_confirmation(OrderSubject::Drain(host.id));
+            }
             self.commit_admin_change(format!("operator {operator}"));
         }
     }
@@ -247,6 +251,7 @@ impl Engine {
         }
 
         self.operator_state.admin_state.maintenance_until.insert(host, self.now.after(duration));
+        self.await_order_confirmation(OrderSubject::Maintenance(host));
         self.commit_admin_change(format!("operator {operator}"));
 
         let name = self.host_name(host);
@@ -304,6 +309,7 @@ impl Engine {
         }
 
         self.operator_state.admin_state.maintenance_until.remove(&host);
+        self.await_order_confirmation(OrderSubject::Maintenance(host));
         self.commit_admin_change(format!("operator {operator}"));
         Ok(format!(
             "{name} is no longer in maintenance, and joins the cluster when its agent answers. If {name} is off, power it on by hand. Its workloads do not return by themselves"
@@ -387,17 +393,28 @@ impl Engine {
 
     pub(in crate::engine) fn merge_admin_orders(&mut self, heartbeat: &Heartbeat) {
         let state = &mut self.operator_state.admin_state;
-        let has_changed = state.merge(&heartbeat.admin_orders, heartbeat.max_wire_version, self.now);
-        if has_changed {
-            self.has_unsent_changes = true;
-            self.record_admin_orders(format!("host {}", self.host_name(heartbeat.from.host)));
+        let previous = state.clone();
+        if !state.merge(&heartbeat.admin_orders, heartbeat.max_wire_version, self.now) {
+            return;
         }
+
+        let mut was_own_order_undone = false;
+        for subject in &self.operator_state.unconfirmed_orders.subjects {
+            was_own_order_undone |= state.restore(*subject, &previous);
+        }
+        if was_own_order_undone {
+            let version = state.version;
+            self.operator_state.admin_state.version = self.version_for_repeated_orders(version);
+        }
+        self.has_unsent_changes = true;
+        self.record_admin_orders(format!("host {}", self.host_name(heartbeat.from.host)));
     }
 }
 
 // Acting on the orders after each input to the engine.
 impl Engine {
     pub(in crate::engine) fn run_admin_orders(&mut self) {
+        self.forget_confirmed_orders();
         self.run_disarm_order();
         self.run_unmanaged();
         self.keep_one_member_out_of_maintenance();

@@ -9,6 +9,7 @@
 //! - `executing_host` decides which host must carry out an order, and `protection_losses` warns of its risks.
 //! - `orders` dispatches an order, and records its outcome.
 //! - `admin_orders` and `unmanaged` implement the admin orders.
+//! - `unconfirmed` keeps simultaneous orders on different hosts from undoing each other.
 //! - `drills` implements the orders of a failover test, and `power_down` the order to prepare for a shutdown.
 
 mod admin_orders;
@@ -17,6 +18,7 @@ mod executing_host;
 mod orders;
 mod power_down;
 mod protection_losses;
+mod unconfirmed;
 mod unmanaged;
 
 use std::collections::BTreeMap;
@@ -24,7 +26,7 @@ use std::collections::BTreeMap;
 use palisade_proto::{HostId, Incarnation, Time};
 use serde::{Deserialize, Serialize};
 
-use crate::admin::AdminState;
+use crate::admin::{AdminState, UnconfirmedOrders};
 use crate::persisted::{PersistedState, PowerDownTimes};
 
 /// The operators' orders that are in effect on this host.
@@ -41,6 +43,8 @@ pub(crate) struct OperatorState {
     /// Present while this host is about to shut down.
     #[serde(default)]
     power_down: Option<PowerDownTimes>,
+    #[serde(default)]
+    unconfirmed_orders: UnconfirmedOrders,
 }
 
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +62,7 @@ impl OperatorState {
             alarmed_hosts: AlarmedHosts::default(),
             budget_exemption: saved.budget_exemption,
             power_down: saved.power_down,
+            unconfirmed_orders: saved.unconfirmed_orders.clone(),
         }
     }
 
@@ -71,6 +76,10 @@ impl OperatorState {
 
     pub(crate) fn admin_state(&self) -> &AdminState {
         &self.admin_state
+    }
+
+    pub(crate) fn unconfirmed_orders(&self) -> &UnconfirmedOrders {
+        &self.unconfirmed_orders
     }
 
     /// Forces the alarms about drains and maintenance to be rebuilt, because a reload may have changed the

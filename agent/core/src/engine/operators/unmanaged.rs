@@ -16,7 +16,7 @@ use palisade_proto::{Duration, HostId, Time, WorkloadId, WorkloadSet};
 
 use super::admin_orders::min_wire_version;
 use crate::action::RequestRefusedError;
-use crate::admin::MAX_MAINTENANCE_DURATION;
+use crate::admin::{MAX_MAINTENANCE_DURATION, OrderSubject};
 use crate::engine::Engine;
 use crate::record::AlarmCode;
 use palisade_config::{PartKind, Workload};
@@ -49,6 +49,7 @@ impl Engine {
         }
 
         self.operator_state.admin_state.unmanaged_until.insert(id, self.now.after(duration));
+        self.await_order_confirmation(OrderSubject::Unmanage(id));
         self.commit_admin_change(format!("operator {operator}"));
         let name = self.named_workload(id);
         Ok(format!(
@@ -101,6 +102,7 @@ impl Engine {
         let has_maintenance = !self.operator_state.admin_state.maintenance_until.is_empty();
         self.check_admin_change(min_wire_version(has_unmanaged, has_maintenance))?;
         if self.operator_state.admin_state.unmanaged_until.remove(&id).is_some() {
+            self.await_order_confirmation(OrderSubject::Unmanage(id));
             self.commit_admin_change(format!("operator {operator}"));
         }
 

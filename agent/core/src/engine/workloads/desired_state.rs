@@ -4,8 +4,10 @@
 //! This set is called the *desired state*. Every host can change it, and sends it in its heartbeats together
 //! with a version number. A host that receives a higher version replaces its own set with the received one.
 
+use palisade_proto::message::DesiredWorkloads;
 use palisade_proto::{Heartbeat, Incarnation, WorkloadId};
 
+use crate::admin::OrderSubject;
 use crate::engine::Engine;
 use crate::record;
 
@@ -25,6 +27,7 @@ impl Engine {
     ) {
         let state = if should_run { DesiredRunState::Running } else { DesiredRunState::Stopped };
         self.set_desired_state(id, state, format!("operator {operator}"));
+        self.await_order_confirmation(OrderSubject::Stop(id));
     }
 
     /// Marks a workload as running or stopped in the whole cluster. `ordered_by` says who has made the
@@ -87,7 +90,7 @@ impl Engine {
         }
 
         self.forget_outdated_previous_host(received.version);
-        self.workloads.desired_state = received;
+        self.workloads.desired_state = self.with_unconfirmed_orders(received);
         self.has_unsent_changes = true;
         // The new version may result from an operator's order to start a workload that has failed here.
         // Forget the failures, so that this host tries again.
@@ -96,6 +99,23 @@ impl Engine {
             self.clear_failures(id);
         }
         self.record_desired_state(format!("host {}", self.host_name(heartbeat.from.host)));
+    }
+
+    /// Applies the orders to `received` that this host has accepted, and that the sender may not have known.
+    fn with_unconfirmed_orders(&mut self, received: DesiredWorkloads) -> DesiredWorkloads {
+        let mut merged = received;
+        for subject in &self.operator_state.unconfirmed_orders().subjects {
+            let OrderSubject::Stop(id) = *subject else { continue };
+            if self.workloads.is_marked_stopped(id) {
+                merged.stopped.insert(id);
+            } else {
+                merged.stopped.remove(id);
+            }
+        }
+        if merged != received {
+            merged.version = self.version_for_repeated_orders(received.version);
+        }
+        merged
     }
 
     fn publish_desired_state(&mut self, ordered_by: String) {
