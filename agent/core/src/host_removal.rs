@@ -28,7 +28,7 @@ pub fn check_removed_hosts(
         if is_removed && !is_known_out(host) {
             let name = &host.name;
             return Err(format!(
-                "host {name} was removed from the configuration, but may still run workloads: make sure that it is off, and first run `palisade confirm {name}`"
+                "host {name} was removed from the configuration, but may still run workloads: make sure that it is off, and first run `palisade confirm {name} --checked TEXT`"
             ));
         }
     }
