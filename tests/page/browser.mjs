@@ -276,7 +276,6 @@ const acts = {
   },
 
   async "moves-in-three-clicks"() {
-    shell("palisade workload move db --to b --reason test");
     await page.goto(address);
     for (const target of ["th a:text-is('db')", "a:text('Fail back db to c')", "button:text('Move db to c')"]) await page.click(target);
     await shows(page, "#result", /^done.*db runs on c/);
