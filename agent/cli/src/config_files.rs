@@ -10,6 +10,7 @@ use palisade_config::{Cluster, ConfigWithText};
 use palisade_os::config_file::{self, accepted};
 
 use super::command::CommandError;
+use super::config_change::ConfigBase;
 
 /// The directory of the audit log.
 pub(crate) const JOURNAL_PATH: &str = "/var/lib/palisade/journal";
@@ -68,5 +69,7 @@ pub(crate) fn load_config_without_fallback(path: &Path) -> Result<Cluster, Comma
 /// Loads the local `cluster.toml` together with its text, for a command that edits or pushes it. An invalid
 /// file is an error.
 pub(crate) fn load_config_with_text() -> Result<ConfigWithText, CommandError> {
-    config_file::load_with_text(Path::new(CONFIG_PATH)).map_err(CommandError::usage)
+    let config = config_file::load_with_text(Path::new(CONFIG_PATH)).map_err(CommandError::usage)?;
+    ConfigBase::note_loaded(config.text());
+    Ok(config)
 }

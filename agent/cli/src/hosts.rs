@@ -37,6 +37,7 @@ use palisade_os::sync;
 
 use crate::command::{CommandError, print};
 use crate::config_change::{ConfigBase, PushLock};
+use crate::config_files::CONFIG_PATH;
 use crate::remote_tasks::RemoteTask;
 use crate::terminal;
 
@@ -152,7 +153,7 @@ impl HostConnections {
             relayed_hosts: Vec::new(),
             socket_dir,
             logins: Mutex::default(),
-            config_base: ConfigBase::read(),
+            config_base: ConfigBase::new(CONFIG_PATH),
             push_lock: PushLock::default(),
         };
 
