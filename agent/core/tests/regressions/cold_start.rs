@@ -624,3 +624,28 @@ fn safe_9_a_host_that_cannot_kill_a_workload_falls_silent_when_its_link_to_a_mem
         assert!(bench.sent_heartbeats.is_empty(), "version {wire_version}");
     }
 }
+
+/// The witness's vote can give the first host a quorum before the second one has been admitted. That host may
+/// be the preferred one, or have the workload's data.
+#[test]
+fn a_new_cluster_places_no_workload_until_its_other_hosts_have_had_time_to_join() {
+    let run_with_witness = |bench: &mut Bench, ms| {
+        for _ in 0..ms / 100 {
+            run_cold_start(bench, 100, &[incarnation(HOST_B, 1)], Some(DeviceReading::On));
+            for request in std::mem::take(&mut bench.witness_requests) {
+                bench.grant_witness_request(&request);
+            }
+        }
+    };
+    let mut bench =
+        Bench::start(cluster_with_workloads(2, WITNESS, &[0]), StateFileContent::Absent, START_MS);
+    while !bench.engine.is_quorate(Time(bench.now)) {
+        assert!(bench.now < START_MS + 30_000, "no cluster was formed");
+        run_with_witness(&mut bench, 100);
+    }
+    run_with_witness(&mut bench, 200);
+    assert!(bench.last_heartbeat().busy_workloads.is_empty());
+
+    run_with_witness(&mut bench, 1_500);
+    assert!(bench.last_heartbeat().busy_workloads.contains(WorkloadId(0)), "the wait is limited");
+}

@@ -32,7 +32,7 @@ use std::cmp::Reverse;
 
 use palisade_proto::message::HealthClass;
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::{Heartbeat, HostId, Incarnation, WorkloadId};
+use palisade_proto::{Heartbeat, HostId, Incarnation, Time, WorkloadId};
 
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode};
@@ -81,6 +81,10 @@ impl Engine {
             return;
         }
         self.unmark_removed_workloads();
+        if let Some(deadline) = self.wait_for_joining_members() {
+            self.wake_at(deadline);
+            return;
+        }
 
         // The alarm about a lost site already says that workloads are waiting for its hosts.
         let mut unfenced_hosts = self.hosts_not_proven_dead();
@@ -93,6 +97,20 @@ impl Engine {
         for workload in workloads {
             self.place_workload(workload, &unfenced_hosts);
         }
+    }
+
+    /// Returns the time until which a newly admitted coordinator waits for members that it hears, but that are
+    /// not in its view yet.
+    ///
+    /// The hosts of a new cluster are admitted a moment apart. A quorum that forms earlier would place all
+    /// workloads on the first hosts, even those that prefer another host or have their data there.
+    fn wait_for_joining_members(&self) -> Option<Time> {
+        let deadline = self.peers.join_timeout_start(self.me)?.after(self.timing().lease);
+        let is_awaited = |member: Incarnation| {
+            !self.quorum.view().contains(&member) && self.recent_heartbeat_of(member).is_some()
+        };
+        let must_wait = self.now < deadline && self.electorate.living_voters().any(is_awaited);
+        if must_wait { Some(deadline) } else { None }
     }
 
     /// Updates the placement of one workload, and its alarm. `unfenced_hosts` are the lost members that
