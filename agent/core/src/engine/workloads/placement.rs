@@ -81,7 +81,7 @@ impl Engine {
             return;
         }
         self.unmark_removed_workloads();
-        if let Some(deadline) = self.wait_for_joining_members() {
+        if let Some(deadline) = self.joining_members_deadline() {
             self.wake_at(deadline);
             return;
         }
@@ -104,7 +104,7 @@ impl Engine {
     ///
     /// The hosts of a new cluster are admitted a moment apart. A quorum that forms earlier would place all
     /// workloads on the first hosts, even those that prefer another host or have their data there.
-    fn wait_for_joining_members(&self) -> Option<Time> {
+    fn joining_members_deadline(&self) -> Option<Time> {
         let deadline = self.peers.join_timeout_start(self.me)?.after(self.timing().lease);
         let is_awaited = |member: Incarnation| {
             !self.quorum.view().contains(&member) && self.recent_heartbeat_of(member).is_some()
