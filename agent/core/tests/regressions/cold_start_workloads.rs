@@ -8,11 +8,14 @@
 use palisade_core::action::{WorkloadReport, WorkloadRunState};
 use palisade_core::persisted::StateFileContent;
 use palisade_ladder::DeviceReading;
+use palisade_proto::message::Placement;
 use palisade_proto::wire::{HEARTBEAT_VERSION, POWER_DEBT_VERSION};
 use palisade_proto::{Time, WorkloadId};
 
 use crate::cold_start::run_cold_start;
-use crate::common::{Bench, HOST_B, START_MS, WITNESS, cluster_with_workloads, incarnation};
+use crate::common::{
+    Bench, HOST_B, START_MS, WITNESS, cluster_with_workloads, config_text, incarnation, parse_cluster,
+};
 
 /// Returns a test bench for a booting host that cannot read the state of workload 0, and cannot kill it.
 /// Workload 1 is stopped.
@@ -73,27 +76,45 @@ fn safe_9_a_host_that_cannot_kill_a_workload_falls_silent_when_its_link_to_a_mem
     }
 }
 
-/// The witness's vote can give the first host a quorum before the second one has been admitted. That host may
-/// be the preferred one, or have the workload's data.
-#[test]
-fn a_new_cluster_places_no_workload_until_its_other_hosts_have_had_time_to_join() {
-    let run_with_witness = |bench: &mut Bench, ms| {
-        for _ in 0..ms / 100 {
-            run_cold_start(bench, 100, &[incarnation(HOST_B, 1)], Some(DeviceReading::On));
-            for request in std::mem::take(&mut bench.witness_requests) {
-                bench.grant_witness_request(&request);
-            }
+/// Advances the clock while b is still joining, and the witness grants every request.
+fn run_with_witness(bench: &mut Bench, ms: u64) {
+    for _ in 0..ms / 100 {
+        run_cold_start(bench, 100, &[incarnation(HOST_B, 1)], Some(DeviceReading::On));
+        for request in std::mem::take(&mut bench.witness_requests) {
+            bench.grant_witness_request(&request);
         }
-    };
-    let mut bench =
-        Bench::start(cluster_with_workloads(2, WITNESS, &[0]), StateFileContent::Absent, START_MS);
+    }
+}
+
+/// Returns a test bench in which the witness's vote has just given host a its first quorum. Workload 0 prefers
+/// host b, which has not been admitted yet.
+fn quorate_before_preferred_host() -> Bench {
+    let config = config_text(2, WITNESS, &[0]).replace(r#"hosts = ["a", "b"]"#, r#"hosts = ["b", "a"]"#);
+    let mut bench = Bench::start(parse_cluster(&config), StateFileContent::Absent, START_MS);
     while !bench.engine.is_quorate(Time(bench.now)) {
         assert!(bench.now < START_MS + 30_000, "no cluster was formed");
         run_with_witness(&mut bench, 100);
     }
     run_with_witness(&mut bench, 200);
+    bench
+}
+
+#[test]
+fn a_new_cluster_places_a_workload_on_its_preferred_host_although_that_joins_after_the_quorum() {
+    let mut bench = quorate_before_preferred_host();
+    let host_b = incarnation(HOST_B, 1);
+    bench.run_with_peers(500, &[host_b]);
+
+    let heartbeat = bench.last_heartbeat();
+    assert_eq!(heartbeat.placements[..], [Placement { workload: WorkloadId(0), target: host_b }]);
+    assert!(heartbeat.busy_workloads.is_empty());
+}
+
+#[test]
+fn a_new_cluster_waits_only_briefly_for_a_host_that_is_still_joining() {
+    let mut bench = quorate_before_preferred_host();
     assert!(bench.last_heartbeat().busy_workloads.is_empty());
 
     run_with_witness(&mut bench, 1_500);
-    assert!(bench.last_heartbeat().busy_workloads.contains(WorkloadId(0)), "the wait is limited");
+    assert!(bench.last_heartbeat().busy_workloads.contains(WorkloadId(0)));
 }
