@@ -83,8 +83,35 @@ impl LocalServer {
         }
     }
 
+    /// Ends all sessions, and stops the server as in a crash if one of them hangs.
+    ///
+    /// The sessions end during a smart shutdown, in which the server still flushes and sends its WAL. A fast
+    /// shutdown stops the WAL writer at once, so the last asynchronous commits would be lost in that crash.
+    fn end_sessions(&self) -> Result<(), String> {
+        let Some(server) = self.postmaster()?.pid() else { return Ok(()) };
+        // Each of these processes may already have exited.
+        let _ = kill(server, Signal::SIGTERM);
+        let have_ended = wait::until_true(SESSIONS_TIMEOUT, POLL_INTERVAL, || {
+            let mut has_sessions = false;
+            for (pid, title) in RunningServer::process_titles(&self.data_folder) {
+                if is_session(&title) {
+                    has_sessions = true;
+                    let _ = kill(pid, Signal::SIGTERM);
+                }
+            }
+            !has_sessions
+        });
+        if !have_ended {
+            let _ = kill(server, Signal::SIGQUIT);
+        }
+        Ok(())
+    }
+
     fn shut_down(&self, archiver: ArchiverPolicy) -> Result<(), String> {
-        let Some(pid) = self.begin_stop()? else { return self.kill_orphans() };
+        self.end_sessions()?;
+        if self.begin_stop()?.is_none() {
+            return self.kill_orphans();
+        }
         let started_at = Instant::now();
         let archiver_timeout =
             if self.uses_palisade_archive() { PALISADE_ARCHIVER_TIMEOUT } else { ARCHIVER_TIMEOUT };
@@ -109,13 +136,6 @@ impl LocalServer {
                     if now > *only_archiving_since.get_or_insert(now) + archiver_timeout {
                         self.stop_archiver();
                     }
-                }
-                // An immediate shutdown loses nothing, because the synchronous standbys already have every
-                // acknowledged commit.
-                if now > started_at + SESSIONS_TIMEOUT
-                    && RunningServer::process_titles(&self.data_folder).any(|(_, title)| is_session(&title))
-                {
-                    let _ = kill(pid, Signal::SIGQUIT);
                 }
             }
             crate::pause(POLL_INTERVAL);
@@ -155,7 +175,7 @@ impl LocalServer {
     /// progress.
     ///
     /// SAFE-13: a replica that is in sync already has every commit that waited for it, so it loses none of
-    /// them with its connection.
+    /// them with its connection. `handover.rs` keeps a planned move from losing the other commits.
     fn terminate_blocking_senders(&self, stalls: &mut SenderStallDetector) {
         let mut replica_senders = Vec::new();
         for (pid, title) in RunningServer::process_titles(&self.data_folder) {
