@@ -73,6 +73,12 @@ pub(crate) trait ReplicaStore {
     /// Stops all writes, and returns only when no further write is possible.
     fn demote(&mut self) -> Result<(), String>;
 
+    /// Like [`ReplicaStore::demote`], and also reports each synchronous standby that may lack the last writes.
+    /// A store overrides this if its clients can write without waiting for those standbys.
+    fn hand_over(&mut self, _agent: &AgentLink) -> Result<(), String> {
+        self.demote()
+    }
+
     /// Stops the replica's server permanently.
     fn shut_down(&mut self) -> Result<(), String> {
         self.demote()
@@ -203,7 +209,7 @@ pub(crate) fn keep_replica(
             Ok(AgentEvent::Command(ReplicaKeeperCommand::Demote(number))) => {
                 pending_promotion = None;
                 agent.send(&ReplicaKeeperMessage::CommandStarted(number));
-                agent.send(&ReplicaKeeperMessage::CommandDone(number, store.demote()));
+                agent.send(&ReplicaKeeperMessage::CommandDone(number, store.hand_over(agent)));
                 Ok(())
             }
             Err(RecvTimeoutError::Timeout)

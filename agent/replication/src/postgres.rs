@@ -16,6 +16,7 @@ mod followers;
 mod foreign_files;
 mod full_copy;
 pub(crate) mod hand_back;
+mod handover;
 mod libraries;
 mod lineage;
 mod monitor;
@@ -55,7 +56,7 @@ use std::time::{Duration, Instant};
 use monitor::ServerMonitor;
 use nix::unistd::Pid;
 use palisade_client::replication::{ReplicaDetails, ReplicaSettings};
-use palisade_core::action::ReplicaOrder;
+use palisade_core::action::{ReplicaOrder, ReplicaReport};
 use palisade_postgres::files::CORRUPT_DATA_MARKER;
 use palisade_proto::HostId;
 use palisade_proto::replication::SyncSet;
@@ -238,6 +239,22 @@ impl ReplicaStore for PostgresReplica {
             Some(keeper) => keeper.demote(),
             None => stop_and_remove_slots(&self.server),
         }
+    }
+
+    fn hand_over(&mut self, agent: &AgentLink) -> Result<(), String> {
+        let Some(keeper) = &mut self.keeper else { return self.demote() };
+        let last_wal_end = keeper.primary.as_ref().map(PrimaryWatch::last_wal_end);
+        keeper.demote()?;
+        // Reading the end of the WAL from a hung disk would block.
+        if let Some(last_wal_end) = last_wal_end
+            && keeper.hung_disk.is_none()
+        {
+            for host in keeper.standbys_lacking_wal(last_wal_end, agent) {
+                eprintln!("the standby on {} has not confirmed the last WAL", keeper.host_name(host));
+                agent.report(ReplicaReport::StandbyMissedLastWrites(host));
+            }
+        }
+        Ok(())
     }
 
     fn shut_down(&mut self) -> Result<(), String> {

@@ -11,7 +11,7 @@
 
 use std::sync::Arc;
 
-use palisade_core::action::{EngineAction, ReplicaOrder, ReplicaReport, WorkloadReport};
+use palisade_core::action::{EngineAction, ReplicaOrder, ReplicaReport, WorkloadReport, WorkloadRunState};
 use palisade_core::persisted::StateFileContent;
 use palisade_core::record::Event;
 use palisade_ladder::DeviceReading;
@@ -26,6 +26,7 @@ use crate::replicas::{
     member_with_database, notice, report_found_on_disk, report_replica, run_with_b_as_primary,
     run_with_b_idle, run_with_notice, run_without_b, store_count, sync_set, with_replicated_parts,
 };
+use crate::shop::{Shop, WORKLOAD, host_b};
 use crate::split_brain::report_workload_running;
 use crate::world::{World, world_config};
 
@@ -356,4 +357,18 @@ fn a_stopped_database_starts_on_its_last_primary_even_if_degraded() {
         bench.last_heartbeat().placements.iter().map(|placement| placement.target).collect::<Vec<_>>(),
         [b]
     );
+}
+
+#[test]
+fn only_a_planned_handover_drops_a_standby_that_has_missed_the_last_writes() {
+    for is_planned in [true, false] {
+        let mut shop = Shop::with_standby(WORKLOAD, None);
+        if is_planned {
+            shop.bench.engine.handle_leave("reboot", Time(shop.bench.now));
+        } else {
+            shop.bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
+        }
+        shop.report(ReplicaReport::StandbyMissedLastWrites(host_b().host));
+        assert_eq!(announced_sync_set(&shop.bench).contains_host(host_b().host), !is_planned);
+    }
 }

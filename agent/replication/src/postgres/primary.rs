@@ -139,6 +139,12 @@ impl PrimaryWatch {
         self.role_fingerprint = None;
     }
 
+    /// Returns the end of the WAL at the last reading.
+    pub(super) fn last_wal_end(&self) -> Option<WalPosition> {
+        let reading = &self.last_reading.as_ref()?.reading;
+        Some(WalPosition { lsn: reading.wal_end.0, ..reading.first_wal_end.clone() })
+    }
+
     pub(super) fn handle_new_settings(&mut self) {
         self.is_reading_reusable = false;
         // Commit a write, because an idle server releases the sessions that wait for a standby only at its
@@ -263,8 +269,8 @@ impl PrimaryWatch {
 impl PostgresKeeper {
     /// Gives the synchronous standbys of a newly promoted primary their usual time to connect.
     ///
-    /// A primary that stops earlier sends them none of its WAL. The next primary then lacks its asynchronous
-    /// commits, and this replica has to be rewound.
+    /// A primary that stops earlier sends them none of its WAL. A planned move is then rolled back, and after
+    /// a failover this replica has to be rewound.
     pub(super) fn await_standby_arrival(&mut self) {
         let KeeperRole::Primary(primary) = &self.state_machine.role else { return };
         let time_left = STANDBY_ARRIVAL_TIMEOUT.saturating_sub(primary.started_at.elapsed());

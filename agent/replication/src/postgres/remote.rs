@@ -1,11 +1,14 @@
-//! Queries the primary on another host, for a replica that is about to follow it or be rebuilt from it.
+//! Queries the server on another host. That is usually the primary, for a replica that is about to follow it
+//! or be rebuilt from it.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use palisade_client::replication::ReplicaSettings;
+use palisade_core::status::WalPosition;
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::sync::lock;
+use palisade_postgres::Lsn;
 use palisade_proto::HostId;
 use tokio_postgres::SimpleQueryMessage;
 
@@ -15,6 +18,8 @@ use super::session::{LONG_TIMEOUT, SYSTEM_IDENTIFIER_QUERY};
 
 /// The query timeout. It is long enough to sum the sizes of many files, or to hash a part of one.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout for reading a WAL position. It is short, because the next primary waits for the answer.
+const POSITION_TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection is not reused after being idle for this long, because the remote server closes it after twice
 /// this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -80,6 +85,20 @@ impl<'a> RemoteServer<'a> {
 
     pub(super) fn system_identifier(&mut self) -> Result<String, String> {
         self.query_value(SYSTEM_IDENTIFIER_QUERY)
+    }
+
+    /// Returns the end of the WAL that the server has flushed.
+    pub(super) fn wal_position(&self) -> Result<WalPosition, String> {
+        let identity = self.run_psql("true", POSITION_TIMEOUT, "IDENTIFY_SYSTEM")?;
+        let mut columns = identity.split('|');
+        let mut parse = || {
+            Some(WalPosition {
+                system_identifier: columns.next()?.to_owned(),
+                timeline: columns.next()?.parse().ok()?,
+                lsn: columns.next()?.parse::<Lsn>().ok()?.0,
+            })
+        };
+        parse().ok_or_else(|| format!("PostgreSQL returned {identity:?} instead of its WAL position"))
     }
 
     pub(super) fn checkpoint(&mut self) -> Result<(), String> {

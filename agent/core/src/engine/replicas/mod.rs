@@ -194,6 +194,7 @@ impl Engine {
         if let ReplicaReport::Problem(problem) = &report {
             self.report_replica_problem(id, problem.as_deref());
         }
+        let is_planned_handover = self.is_planned_handover(id);
         if let Some(replica) = self.workloads.replicas.get_mut(&id) {
             match report {
                 ReplicaReport::FoundOnDisk { state, sync_set } => {
@@ -245,7 +246,10 @@ impl Engine {
                     replica.lagging_standbys.remove(&host);
                     replica.connected_standbys.insert(host);
                 }
-                ReplicaReport::StandbyLagging(host) => {
+                // A failover goes ahead without the writes that did not wait for the standby. A planned move
+                // must not lose them, so the standby leaves the sync set, and the workload returns here.
+                ReplicaReport::StandbyMissedLastWrites(_) if !is_planned_handover => {}
+                ReplicaReport::StandbyLagging(host) | ReplicaReport::StandbyMissedLastWrites(host) => {
                     replica.connected_standbys.remove(&host);
                     replica.lagging_standbys.insert(host);
                 }

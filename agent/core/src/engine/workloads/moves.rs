@@ -190,6 +190,14 @@ impl Engine {
         format!("workload {} {verb} {source}, and {target} takes it over{companion_notes}", workload.name)
     }
 
+    /// Whether this host gives the workload up because of a move, a drain or a shutdown, and not because of a
+    /// failure.
+    pub(in crate::engine) fn is_planned_handover(&self, id: WorkloadId) -> bool {
+        let is_moving = self.workloads.moves.contains_key(&id) && !self.has_failed_too_often(id);
+        let is_leaving = self.exit_state.has_begun() && !self.is_incarnation_ending();
+        is_moving || is_leaving || self.is_powering_down() || self.is_drained(self.me.host)
+    }
+
     /// Returns the other host in the view that reports the workload as running.
     pub(in crate::engine) fn other_host_running(&self, id: WorkloadId) -> Option<HostId> {
         self.quorum

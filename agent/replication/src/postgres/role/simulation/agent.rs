@@ -443,6 +443,7 @@ impl SimulatedCluster {
             ReplicaReport::Problem(_)
             | ReplicaReport::OpenForMigration
             | ReplicaReport::DataReplaced
+            | ReplicaReport::StandbyMissedLastWrites(_)
             | ReplicaReport::LagMeasured { .. }
             | ReplicaReport::ReadableWithDelay(_) => {}
         }
