@@ -5,9 +5,10 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use palisade_agent::identity;
 use palisade_agent::run::active_config;
 use palisade_agent::workload::{CanStart, WorkloadReadiness};
+use palisade_agent::{contact, identity};
+use palisade_client::AGENT_SOCKET;
 use palisade_client::guests::is_drbd_volume;
 use palisade_config::part::{HandOverInstructions, Systemd};
 use palisade_config::{Cluster, Part, PartKind, Workload};
@@ -24,7 +25,7 @@ use crate::config_checks::{self, ConfigFindings};
 use crate::file_bundle::{self, BundledFile};
 use crate::guests::replicated::workload_status;
 use crate::protection_losses::ProtectionLosses;
-use crate::this_host;
+use crate::{agent_socket, this_host};
 
 /// A host's reply after staging.
 #[derive(Debug, Serialize, Deserialize)]
@@ -191,7 +192,18 @@ fn check_staged_config(config: &BundledFile<'_>) -> ConfigFindings {
     findings.errors.extend(config_checks::unknown_machine_message(&cluster));
     findings.errors.extend(missing_units(&cluster, is_missing_unit));
     findings.errors.extend(already_running_part_errors(&cluster));
+    findings.errors.extend(lost_contact_error(&cluster));
     findings
+}
+
+/// Returns an error if `new` would cut this host off from a member. The agent's own check at the reload comes
+/// too late for a push, because the other hosts switch to the new addresses at the same time.
+fn lost_contact_error(new: &Cluster) -> Option<String> {
+    // Without a running agent, this host is connected to no member.
+    let status = agent_socket::status(Path::new(AGENT_SOCKET)).ok()?;
+    let active = active_config()?;
+    let local_host = identity::find_local_host(new)?;
+    contact::check_change(active.cluster(), new, local_host.id, |host| status.view.contains(&host.name)).err()
 }
 
 /// Returns an error for each part that is being added to an existing workload, but is already running on this

@@ -8,6 +8,7 @@
 
 mod api;
 mod bus;
+pub mod contact;
 mod counters;
 pub mod fences;
 mod files;

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use palisade_config::Host;
 use palisade_core::EngineInput;
 use palisade_core::record;
 use palisade_proto::Time;
@@ -15,6 +16,7 @@ use super::io_thread::{BrokerSessionArgs, ControlRequest, TelemetryAccess};
 use super::{Agent, AgentSetup, accepted_config};
 use crate::api::OrderResponse;
 use crate::api::peers::PeerConfig;
+use crate::contact;
 use crate::fences;
 use crate::systemd;
 use crate::telemetry;
@@ -141,6 +143,12 @@ impl Agent {
     fn apply_setup(&mut self, setup: AgentSetup, now: Time) -> Result<(), String> {
         if let Err(reason) = setup.check_for_reload() {
             self.record_rejection(reason.lines().next().unwrap_or_default());
+            return Err(reason);
+        }
+        let is_connected = |host: &Host| self.engine.view().iter().any(|member| member.host == host.id);
+        if let Err(reason) = contact::check_change(&self.cluster, &setup.cluster, setup.me, is_connected) {
+            self.record_rejection(&reason);
+            self.config_watch.reject(&setup.config, &reason);
             return Err(reason);
         }
         // Reserve space in all queues first, so that a full queue cannot leave some components with the old

@@ -6,13 +6,13 @@
 //!
 //! An operator applies such an edit on purpose with a push, or by stopping the agent and starting it again.
 
-use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
 
 use palisade_config::{Cluster, ConfigWithText, Host};
 use palisade_os::config_file::accepted;
 
 use super::StartupConfig;
+use crate::contact;
 use crate::run::AgentSetup;
 use crate::run::start::load_previous_state;
 
@@ -106,7 +106,7 @@ fn have_compatible_keys(old: &Cluster, new: &Cluster) -> bool {
 fn has_moved_to_new_addresses(previous: &Cluster, file: &AgentSetup) -> bool {
     let has_address_from = |cluster: &Cluster| {
         let mut links = cluster.host(file.me).into_iter().flat_map(|host| &host.link_addresses);
-        links.any(|link| UdpSocket::bind(SocketAddr::new(link.ip(), 0)).is_ok())
+        links.any(|link| contact::has_address(link.ip()))
     };
     !has_address_from(previous) && has_address_from(&file.cluster)
 }
