@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use palisade_client::Status;
-use palisade_client::status::HostStatus;
+use palisade_client::status::{HostState, HostStatus};
 use palisade_config::Cluster;
 
 use crate::job::{Job, JobAssignment, JobError, JobOutput, assign_to_coordinator};
@@ -32,6 +32,22 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
     vec![Box::new(OutdatedHostsJob { is_outdated_host_waiting })]
 }
 
+impl OutdatedHostsJob {
+    /// A cold start waits for an outdated host, so no coordinator exists that could update it. The first of
+    /// the hosts with this configuration does that instead.
+    fn is_sender_in_cold_start(&self, status: &Status) -> bool {
+        let is_cold_start = status.hosts.iter().all(|host| host.state != HostState::Member);
+        let up_to_date: Vec<&HostStatus> =
+            status.hosts.iter().filter(|host| host.same_configuration == Some(true)).collect();
+        // A host with outdated keys is not heard. But neither is a running cluster of which this host is no
+        // longer a part, so a minority does not act on silence.
+        let has_half_of_hosts = up_to_date.len() * 2 >= status.hosts.len();
+        is_cold_start
+            && (self.is_outdated_host_waiting || has_half_of_hosts)
+            && up_to_date.first().is_some_and(|host| host.name == status.host)
+    }
+}
+
 impl Job for OutdatedHostsJob {
     fn name(&self) -> &str {
         "outdated-hosts"
@@ -46,7 +62,11 @@ impl Job for OutdatedHostsJob {
     }
 
     fn assignment(&self, status: &Status) -> JobAssignment {
-        assign_to_coordinator(status)
+        if self.is_sender_in_cold_start(status) {
+            JobAssignment::Assigned
+        } else {
+            assign_to_coordinator(status)
+        }
     }
 
     fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {

@@ -2,8 +2,8 @@
 //!
 //! A change that is pushed without all hosts increments the setting `revision`, which is part of the
 //! configuration's digest. A host with the old digest can neither join the cluster nor start workloads, even
-//! if only a password file has changed. When that host is back, the background job `outdated-hosts` on the
-//! cluster's coordinating host sends it the current files.
+//! if only a password file has changed. When that host is back, the background job `outdated-hosts` sends it
+//! the current files.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -77,7 +77,8 @@ pub(crate) fn report_absent_hosts(hosts: &HostConnections) {
 pub(crate) fn update_outdated_hosts() -> Result<String, CommandError> {
     let config = load_config_with_text()?;
     let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
-    if !status.quorate || active_config().is_none_or(|active| active.text() != config.text()) {
+    let has_lost_quorum = status.admitted && !status.quorate;
+    if has_lost_quorum || active_config().is_none_or(|active| active.text() != config.text()) {
         return Err(CommandError::failed(format!(
             "nothing was sent, because this host has no quorum, or is not using its {CONFIG_PATH}. Run `palisade push`"
         )));
