@@ -4,7 +4,7 @@
 //! The engine compares the two lists of hosts. This module checks what the engine does not know: the keys, and
 //! the addresses that this machine has.
 
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{SocketAddr, UdpSocket};
 
 use palisade_config::{Cluster, Host};
 use palisade_proto::HostId;
@@ -30,7 +30,7 @@ pub fn check_change(
         let (Some(local_host), Some(peer)) = (new.host(me), new.host(peer.id)) else { continue };
         // A heartbeat goes from each link to the peer's link at the same position.
         let mut links = local_host.link_addresses.iter().zip(&peer.link_addresses);
-        if !links.any(|(own, other)| own.is_ipv4() == other.is_ipv4() && has_address(own.ip())) {
+        if !links.any(|(own, other)| own.is_ipv4() == other.is_ipv4() && has_address(*own)) {
             return Err(format!(
                 "with the new `links`, this host could not reach {}. For one position in the `links` of both hosts, {} must have the address, and both addresses must be IPv4 or IPv6. Correct `links`, or first configure the address",
                 peer.name, local_host.name
@@ -40,9 +40,11 @@ pub fn check_change(
     Ok(())
 }
 
-/// Whether this machine has the address `ip`.
-pub(crate) fn has_address(ip: IpAddr) -> bool {
-    UdpSocket::bind(SocketAddr::new(ip, 0)).is_ok()
+/// Whether this machine has the IP address of `link`.
+pub(crate) fn has_address(mut link: SocketAddr) -> bool {
+    // The agent may be using the port. The scope of a link-local address has to stay.
+    link.set_port(0);
+    UdpSocket::bind(link).is_ok()
 }
 
 /// Only the ids are compared, because a key may move to another file or to a credential.

@@ -106,7 +106,7 @@ fn have_compatible_keys(old: &Cluster, new: &Cluster) -> bool {
 fn has_moved_to_new_addresses(previous: &Cluster, file: &AgentSetup) -> bool {
     let has_address_from = |cluster: &Cluster| {
         let mut links = cluster.host(file.me).into_iter().flat_map(|host| &host.link_addresses);
-        links.any(|link| contact::has_address(link.ip()))
+        links.any(|link| contact::has_address(*link))
     };
     !has_address_from(previous) && has_address_from(&file.cluster)
 }
