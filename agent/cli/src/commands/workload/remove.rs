@@ -57,9 +57,22 @@ pub(super) fn run(options: &Options) -> CommandResult {
         .all()
         .iter()
         .find(|host| Some(&host.name) == runs_on.as_ref() && can_run_without_cluster(workload));
+    let absent_host = find_absent_host(&hosts, current_config.cluster(), workload);
+    if let Some(absent) = absent_host
+        && standalone_host.is_some()
+    {
+        return Err(CommandError::failed(format!(
+            "{name} cannot be handed back while {absent} is unreachable. If {absent} booted first after a power failure, {name} would run twice. Wait for {absent}, or run `palisade workload stop {name}` and remove it then"
+        )));
+    }
 
     print(&format!("cluster.toml changes on every host:\n{config_diff}"));
     print(&describe_consequences(workload, standalone_host.map(|host| host.name.as_str())));
+    if let Some(absent) = absent_host {
+        print(&format!(
+            "warning: {absent} is unreachable, and starts {name} if it boots while all other hosts are off. Do not let {name} start at boot until {absent} has the new configuration\n"
+        ));
+    }
     require_confirmation(options.yes)?;
     hosts.lock_config()?;
 
@@ -153,6 +166,13 @@ fn check_removable(cluster: &Cluster, workload: &Workload) -> Result<(), Command
         )));
     }
     Ok(())
+}
+
+/// Returns a host of the workload that will miss its removal. Such a host cannot learn of the removal if it
+/// boots while all other hosts are off, and then starts the workload.
+fn find_absent_host<'a>(hosts: &'a HostConnections, cluster: &Cluster, workload: &Workload) -> Option<&'a str> {
+    let mut absent_hosts = hosts.absent_hosts().iter().map(|(name, _)| name.as_str());
+    absent_hosts.find(|name| cluster.host_named(name).is_some_and(|host| workload.hosts.contains(&host.id)))
 }
 
 /// Returns the host that runs the workload or is starting it. Returns `None` for a stopped workload.
