@@ -25,7 +25,7 @@ const STATE_DIR: &str = "/var/lib/palisade";
 /// The entries in [`STATE_DIR`] that belong to one cluster. A new cluster must not inherit the operator
 /// commands or the host and workload ids in them. Results of hardware tests are not listed, because they stay
 /// valid.
-const CLUSTER_RECORDS: [&str; 11] = [
+const CLUSTER_RECORDS: [&str; 12] = [
     "journal",
     "journal-by-hand",
     "notes",
@@ -37,6 +37,7 @@ const CLUSTER_RECORDS: [&str; 11] = [
     "copies",
     "guests",
     "workload-history.json",
+    "previous-hosts.json",
 ];
 /// The directory in which the records are collected. The name is fixed, so that a rerun after an interruption
 /// continues in the same directory.

@@ -54,6 +54,8 @@ pub const ACCEPTED_FINDINGS: Format = Format(1);
 pub const HOST_PARTS: Format = Format(1);
 /// A host's record of the workloads that it has run and reached.
 pub const WORKLOAD_HISTORY: Format = Format(1);
+/// A host's record of where each service last ran.
+pub const PREVIOUS_HOSTS: Format = Format(1);
 /// The agent's record of an address that it has added.
 pub const ADDRESS_RECORD: Format = Format(1);
 

@@ -26,6 +26,7 @@ mod io_thread;
 mod latched_alarms;
 mod plan_steps;
 mod power_orders;
+mod previous_hosts;
 mod reload;
 mod replicas;
 mod requests;
@@ -78,6 +79,7 @@ use io_thread::{ControlRequest, IoReceivers, IoSenders};
 use latched_alarms::LatchedAlarms;
 use plan_steps::{HostMembershipPhase, PlanStepGate};
 use power_orders::PowerOrderDeadlines;
+use previous_hosts::PreviousHostsWriter;
 use service_watchdog::ServiceWatchdog;
 use setup::AgentSetup;
 use state_ages::StateAgesFile;
@@ -240,6 +242,7 @@ fn start_and_run(config_path: &Path, watchdog_fd: Option<OwnedFd>) -> Result<Exi
             clock,
             links,
             state_file: startup.state_file,
+            previous_hosts: PreviousHostsWriter::start(&io_handle),
             journal,
             reported_journal_error: None,
             last_append_error: None,
@@ -313,6 +316,7 @@ struct Agent {
     timer: WakeTimer,
     links: HeartbeatLinks,
     state_file: StateFile,
+    previous_hosts: PreviousHostsWriter,
     journal: Journal,
     /// The journal problem that was last reported to the engine.
     reported_journal_error: Option<String>,

@@ -1,6 +1,5 @@
 //! Audit log records about operators' commands, configuration reloads and background jobs.
 
-use palisade_proto::WorkloadId;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -19,9 +18,6 @@ pub struct Desired {
     /// The operator, or the host that reported the change.
     #[serde(rename = "by")]
     pub ordered_by: String,
-    /// The stopped workloads that this host was the last to run.
-    #[serde(default)]
-    pub ran_here_last: Vec<WorkloadId>,
 }
 
 impl Record for Desired {

@@ -3,16 +3,19 @@
 //! A move stops the workload here. The *coordinator*, the member that chooses where workloads run, then
 //! *places* it on the destination. The engine under test runs on host a, and the test plays the other hosts.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use palisade_config::Cluster;
 use palisade_core::action::{
     OrderRequest, RequestRefusedError, WorkloadAction, WorkloadReport, WorkloadRunState,
 };
-use palisade_core::persisted::{PersistedState, StateFileContent};
+use palisade_core::persisted::{PersistedState, PreviousHost, StateFileContent};
+use palisade_ladder::DeviceReading;
 use palisade_proto::message::{HealthClass, Placement};
 use palisade_proto::{Heartbeat, HostId, Incarnation, Time, WorkloadId};
 
+use crate::cold_start::run_cold_start;
 use crate::common::{
     Bench, HOST_A, HOST_B, HOST_C, START_MS, admitted_state, config_text, incarnation, parse_cluster, peers,
 };
@@ -379,13 +382,19 @@ fn a_stopped_service_starts_on_the_same_host_after_an_agent_restart() {
     assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Start)]);
 }
 
+/// Returns the memory that the workload ran on an earlier incarnation of `host`.
+fn ran_before_boot_on(host: u8, observers: &[u8]) -> BTreeMap<WorkloadId, PreviousHost> {
+    let observers = observers.iter().map(|observer| HostId::new(*observer).unwrap()).collect();
+    [(WORKLOAD, PreviousHost { member: incarnation(host, 99), observers })].into()
+}
+
 #[test]
 fn a_returning_host_forgets_its_stopped_service_if_it_may_have_missed_a_start() {
-    for (missed_orders, expected) in [(1, vec![WORKLOAD]), (2, vec![])] {
+    for (missed_orders, expected) in [(1, true), (2, false)] {
         let saved = PersistedState {
             desired_version: 1,
             stopped_by_operator: vec![WORKLOAD],
-            ran_here_last: vec![WORKLOAD],
+            previous_hosts: ran_before_boot_on(HOST_A, &[HOST_A]),
             ..PersistedState::new(0)
         };
         let mut bench =
@@ -395,7 +404,7 @@ fn a_returning_host_forgets_its_stopped_service_if_it_may_have_missed_a_start() 
             heartbeat.desired_workloads.version = 1 + missed_orders;
             heartbeat.desired_workloads.stopped.insert(WORKLOAD);
         });
-        assert_eq!(bench.saved.ran_here_last, expected);
+        assert_eq!(bench.saved.previous_hosts.contains_key(&WORKLOAD), expected);
     }
 }
 
@@ -412,6 +421,59 @@ fn the_coordinator_places_a_service_on_the_member_that_ran_it_last_unless_that_i
     assert_eq!(bench.placement_targets(), [incarnation(HOST_C, 1)]);
     bench.drain_host(HOST_C, true).unwrap();
     bench.run_editing_peers(300, ran_on_c);
+    assert_eq!(bench.placement_targets(), [incarnation(HOST_B, 1)]);
+}
+
+/// Forms a new cluster in which the hosts in `announcers` believe that they ran the workload last.
+fn form_cluster_after_power_failure(
+    previous_hosts: BTreeMap<WorkloadId, PreviousHost>,
+    announcers: &[u8],
+    is_c_ready: bool,
+) -> (Bench, impl Fn(&mut Heartbeat)) {
+    let saved = Box::new(PersistedState { previous_hosts, ..PersistedState::new(0) });
+    let mut bench = Bench::start(cluster_preferring_b(), StateFileContent::Found(saved), START_MS);
+    bench.engine.handle_unhealthy_probes(Vec::new(), Time(bench.now));
+    while !bench.engine.admitted() {
+        assert!(bench.now < START_MS + 30_000, "no cluster was formed");
+        run_cold_start(&mut bench, 100, &peers(), Some(DeviceReading::On));
+    }
+    let announce = move |heartbeat: &mut Heartbeat| {
+        if announcers.iter().any(|host| incarnation(*host, 1) == heartbeat.from) {
+            heartbeat.placements.push(Placement { workload: WORKLOAD, target: heartbeat.from }).unwrap();
+        }
+        if !is_c_ready && heartbeat.from == incarnation(HOST_C, 1) {
+            heartbeat.refused_workloads.insert(WORKLOAD);
+        }
+    };
+    bench.run_editing_peers(3_000, announce);
+    (bench, announce)
+}
+
+#[test]
+fn a_host_that_missed_a_failover_does_not_get_the_service_after_a_power_failure() {
+    for (ran_on, observers, announcers, expected) in [
+        (HOST_C, &[HOST_A, HOST_C][..], &[HOST_B, HOST_C][..], Some(HOST_C)),
+        (HOST_A, &[HOST_A, HOST_B], &[HOST_C], None),
+        // Host a has itself missed the failover.
+        (HOST_A, &[HOST_A, HOST_B, HOST_C], &[HOST_C], Some(HOST_C)),
+        (HOST_B, &[HOST_A, HOST_B, HOST_C], &[HOST_B, HOST_C], Some(HOST_C)),
+    ] {
+        let (bench, _) =
+            form_cluster_after_power_failure(ran_before_boot_on(ran_on, observers), announcers, true);
+        match expected {
+            Some(host) => assert_eq!(bench.placement_targets(), [incarnation(host, 1)]),
+            None => assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Start)]),
+        }
+    }
+}
+
+#[test]
+fn a_service_waits_a_minute_for_its_previous_host_to_become_ready_after_a_power_failure() {
+    let previous_hosts = ran_before_boot_on(HOST_C, &[HOST_A, HOST_B, HOST_C]);
+    let (mut bench, announce) = form_cluster_after_power_failure(previous_hosts, &[HOST_C], false);
+    bench.run_editing_peers(50_000, &announce);
+    assert_eq!(bench.placement_targets(), []);
+    bench.run_editing_peers(10_000, &announce);
     assert_eq!(bench.placement_targets(), [incarnation(HOST_B, 1)]);
 }
 
@@ -459,8 +521,22 @@ fn a_stop_that_cannot_unmount_starts_the_workload_again_only_after_an_order() {
 }
 
 #[test]
+fn a_service_that_cannot_unmount_after_three_failures_starts_again_after_its_backoff() {
+    let mut bench = coordinator_running(&unrestricted_cluster(), &[WORKLOAD]);
+    for _ in 0..2 {
+        assert_eq!(actions_after_blocked_stop(&mut bench), [(WORKLOAD, WorkloadAction::Start)]);
+    }
+    bench.report(WorkloadReport::Started);
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::PartlyRunning("mounted".to_owned())));
+    assert_eq!(actions_after_blocked_stop(&mut bench), []);
+    bench.run_with_peers(10_000, &peers());
+    assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Start)]);
+}
+
+#[test]
 fn safe_1_a_workload_that_was_never_claimed_does_not_start_after_a_blocked_stop() {
     let mut bench = coordinator_with_peers(&unrestricted_cluster(), &[], busy_on(1));
+    assert_eq!(actions_after_blocked_stop(&mut bench), []);
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::PartlyRunning("mounted".to_owned())));
     assert_eq!(actions_after_blocked_stop(&mut bench), []);
 }

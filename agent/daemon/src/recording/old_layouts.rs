@@ -28,7 +28,6 @@ pub(super) const OLDEST_LAYOUT: u32 = 15;
 const APPENDED_FIELDS: &[(u32, &str, usize)] = &[
     (30, "Absence", 6),
     (30, "ColdStart", 13),
-    (30, "Desired", 3),
     (30, "ReplicaNotice", 6),
     (30, "ExitState", 3),
     (30, "DeviceAttempt", 12),

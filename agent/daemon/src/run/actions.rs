@@ -74,6 +74,7 @@ impl Agent {
     }
 
     fn save_state(&self, state: &PersistedState) -> io::Result<()> {
+        self.previous_hosts.update(&state.previous_hosts);
         let content = serde_json::to_vec(state).map_err(io::Error::other)?;
         self.state_file.save(&content)
     }

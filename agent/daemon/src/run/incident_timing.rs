@@ -300,12 +300,8 @@ mod tests {
             (0, 0)
         );
         // The workload has already recovered, or an operator has stopped it.
-        let stopped = Event::Desired(record::Desired {
-            version: 1,
-            stopped: vec![db()],
-            ordered_by: String::new(),
-            ran_here_last: Vec::new(),
-        });
+        let stopped =
+            Event::Desired(record::Desired { version: 1, stopped: vec![db()], ordered_by: String::new() });
         let later_start = [(20_000, db_start_intended()), (20_001, db_in_state(WorkloadState::Running))];
         assert_eq!(
             measure(&[&failed[..3], &[(5500, db_in_state(WorkloadState::Running))], &later_start].concat())

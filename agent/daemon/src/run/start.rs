@@ -24,8 +24,8 @@ use palisade_journal::JournalLine;
 use palisade_os::config_file::accepted;
 use palisade_proto::{HostId, Time};
 
-use super::clock;
 use super::setup::AgentSetup;
+use super::{clock, previous_hosts};
 use crate::identity::{self, BootId};
 use crate::state_file::StateFile;
 use crate::systemd::PassedFds;
@@ -121,6 +121,7 @@ pub(super) fn determine_incarnation(setup: &AgentSetup) -> Result<Startup, Strin
         && matches!(facts.state_file, StateFileContent::Absent)
     {
         restore_from_journal(state, &setup.cluster, clock::time_from_us(facts.first_seq))?;
+        state.previous_hosts = previous_hosts::load();
     }
     Ok(Startup { facts, decision, state_file })
 }
@@ -132,7 +133,6 @@ fn restore_from_journal(state: &mut PersistedState, cluster: &Cluster, now: Time
     if let Some(Event::Desired(desired)) = last_operator_event(journal_dir, "desired")? {
         state.desired_version = desired.version;
         state.stopped_by_operator = desired.stopped.into_iter().map(|workload| workload.id).collect();
-        state.ran_here_last = desired.ran_here_last;
     }
     state.admin_state = last_admin_state(journal_dir, cluster, now)?;
     // This error does not prevent the agent from starting. At worst, a host that was powered off by a fence

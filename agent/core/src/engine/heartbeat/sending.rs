@@ -303,7 +303,7 @@ impl Engine {
             disarm_end: self.quorum.disarm_end(),
             lost_members_not_fenced_by_peers: self.lost_members_not_fenced_by_peers(),
             standby_promises: self.standby_promises(),
-            ran_here_last: self.workloads.ran_here_last().iter().collect(),
+            previous_hosts: self.workloads.previous_hosts().clone(),
             migrations: self.outgoing_migrations(),
             unconfirmed_orders: self.operator_state.unconfirmed_orders().clone(),
         };

@@ -126,9 +126,7 @@ impl Engine {
 
     fn record_desired_state(&mut self, ordered_by: String) {
         let stopped = self.workloads.desired_state.stopped.iter().map(|id| self.named_workload(id)).collect();
-        let ran_here = self.workloads.ran_here_last.iter();
-        let ran_here_last = ran_here.filter(|id| self.workloads.is_marked_stopped(*id)).collect();
         let version = self.workloads.desired_state.version;
-        self.record(record::Desired { version, stopped, ordered_by, ran_here_last });
+        self.record(record::Desired { version, stopped, ordered_by });
     }
 }

@@ -126,7 +126,10 @@ impl Engine {
         }
 
         let wait_for_fence = self.describe_wait_for_fence(workload, unfenced_hosts);
-        if self.workloads.is_marked_stopped(id) || self.is_any_host_busy(id) {
+        if self.workloads.is_marked_stopped(id)
+            || self.is_any_host_busy(id)
+            || self.is_waiting_for_previous_host(workload)
+        {
             self.workloads.placements.remove(&id);
         } else if let Some(choice) = self.choose_host_for_start(workload) {
             self.set_placement(id, choice);

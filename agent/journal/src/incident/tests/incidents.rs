@@ -190,12 +190,7 @@ fn only_workloads_of_the_lost_host_are_reported_as_moved() {
     let journal = three_host_journal().with_event(0, placed("db", "b")).with_event(0, placed("web", "c"));
     let journal = journal.with_event(
         0,
-        record::Desired {
-            version: 1,
-            stopped: vec![named_workload("idle")],
-            ordered_by: String::new(),
-            ran_here_last: Vec::new(),
-        },
+        record::Desired { version: 1, stopped: vec![named_workload("idle")], ordered_by: String::new() },
     );
     let found = "found running by a new agent process";
     let journal = lose_b(journal)

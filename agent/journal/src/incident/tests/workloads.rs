@@ -89,15 +89,7 @@ impl JournalBuilder {
 
     fn with_desired_state(self, version: u64, stopped: &[&str], ordered_by: &str) -> Self {
         let stopped = stopped.iter().map(|name| named_workload(name)).collect();
-        self.with_event(
-            0,
-            record::Desired {
-                version,
-                stopped,
-                ordered_by: ordered_by.to_owned(),
-                ran_here_last: Vec::new(),
-            },
-        )
+        self.with_event(0, record::Desired { version, stopped, ordered_by: ordered_by.to_owned() })
     }
 
     fn with_admin_change(self, drained: &[&str], maintained: &[&str], ordered_by: &str) -> Self {
