@@ -351,7 +351,7 @@ impl CommandDriver {
         *self.background_stop.lock().await = Some(task);
     }
 
-    async fn await_background_stop(&self, limit: Duration) -> Result<(), String> {
+    pub(super) async fn await_background_stop(&self, limit: Duration) -> Result<(), String> {
         let mut background_stop = self.background_stop.lock().await;
         if let Some(task) = background_stop.as_mut()
             && tokio::time::timeout(limit, task).await.is_err()

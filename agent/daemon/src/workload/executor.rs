@@ -354,8 +354,12 @@ impl WorkloadExecutor {
         match action {
             // SAFE-1: the leftovers of a failed start must be killed first. That kill ends with a report of a
             // failed start, which also answers this order and lets another host start the workload.
+            // Only a file system that is in use may stay, because the workload can start again on it.
             WorkloadAction::Start | WorkloadAction::Restart { .. } if entry.failed_start_reason.is_some() => {
-                return None;
+                if !entry.parts.has_busy_mount() {
+                    return None;
+                }
+                entry.failed_start_reason = None;
             }
             // The engine now expects the result of this order, so an earlier failed start is no longer
             // reported.

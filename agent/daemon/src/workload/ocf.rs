@@ -7,6 +7,7 @@
 
 mod check;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -14,8 +15,11 @@ use async_trait::async_trait;
 use palisade_config::part;
 
 use super::command::{CommandDriver, ProgramConventions};
-use super::driver::{PartBackend, PartContext, PartDriver, PartSettings, PartTimeouts, StartError};
+use super::driver::{
+    PartBackend, PartContext, PartDriver, PartSettings, PartTimeouts, SharedDriverState, StartError,
+};
 use super::process::{self, EnvVar, ProgramSpec};
+use super::unit::mount_users;
 use super::{Autostart, ObservedState, PartSpec};
 
 pub use check::{OcfCheckError, check};
@@ -59,6 +63,11 @@ struct OcfDriver {
     /// The timeouts to use if the metadata has none.
     fallback_timeouts: PartTimeouts,
     was_polled: AtomicBool,
+    /// The mounted directory, if the resource is a file system whose users the resource agent does not kill.
+    unforced_mount: Option<String>,
+    /// Whether that file system has stayed mounted after the last stop.
+    is_mount_busy: AtomicBool,
+    shared: Arc<SharedDriverState>,
 }
 
 impl PartSettings for part::Ocf {
@@ -83,6 +92,9 @@ impl PartSettings for part::Ocf {
             part: context.part.clone(),
             fallback_timeouts,
             was_polled: false.into(),
+            unforced_mount: unforced_mount(self),
+            is_mount_busy: false.into(),
+            shared: context.shared.clone(),
         })
     }
 }
@@ -90,15 +102,23 @@ impl PartSettings for part::Ocf {
 #[async_trait]
 impl PartBackend for OcfDriver {
     async fn start(&self) -> Result<(), StartError> {
+        if self.has_only_mounts_left() {
+            // A stop program that an earlier kill has left running could unmount the file system again.
+            self.command.await_background_stop(Duration::MAX).await?;
+            self.is_mount_busy.store(false, Ordering::Relaxed);
+        }
         self.command.start().await
     }
 
     async fn stop(&self) -> Result<(), String> {
-        self.command.stop().await
+        let result = self.command.stop().await;
+        self.accept_busy_mount(result).await
     }
 
     async fn kill(&self) -> Result<(), String> {
-        self.command.kill().await
+        let result = self.command.kill().await;
+        // The caller reads the state next, which shows whether the file system is still mounted.
+        if self.has_only_mounts_left() { Ok(()) } else { result }
     }
 
     async fn status(&self) -> ObservedState {
@@ -107,7 +127,24 @@ impl PartBackend for OcfDriver {
         if !self.was_polled.swap(true, Ordering::Relaxed) {
             self.autostart().await;
         }
-        self.command.status().await
+        let state = self.command.status().await;
+        if state == ObservedState::Stopped {
+            self.is_mount_busy.store(false, Ordering::Relaxed);
+        }
+        match &self.unforced_mount {
+            Some(directory) if self.has_only_mounts_left() => {
+                ObservedState::StoppedWithLeftovers { description: format!("{directory} is still mounted") }
+            }
+            Some(_) | None => state,
+        }
+    }
+
+    fn has_only_mounts_left(&self) -> bool {
+        self.is_mount_busy.load(Ordering::Relaxed)
+    }
+
+    async fn describe_busy_mount(&self) -> Option<String> {
+        Some(mount_users::describe(&self.shared, &self.command.unit(), self.unforced_mount.as_ref()?).await)
     }
 
     async fn watch_for_exit(&self, on_exit: &(dyn Fn() + Sync)) {
@@ -133,6 +170,18 @@ impl PartBackend for OcfDriver {
 }
 
 impl OcfDriver {
+    /// Turns a stop that could not unmount the file system into a stop with leftovers. A kill would not help.
+    async fn accept_busy_mount(&self, stop_result: Result<(), String>) -> Result<(), String> {
+        if stop_result.is_err()
+            && self.unforced_mount.is_some()
+            && self.command.status().await == ObservedState::Running
+        {
+            self.is_mount_busy.store(true, Ordering::Relaxed);
+            return Ok(());
+        }
+        stop_result
+    }
+
     async fn read_metadata(&self) -> Result<String, String> {
         let program = ProgramSpec {
             argv: &self.metadata_argv,
@@ -163,6 +212,13 @@ impl OcfDriver {
             status: from_metadata("monitor", self.fallback_timeouts.status),
         }
     }
+}
+
+/// Returns the directory of a `Filesystem` resource that may not kill the processes which use it.
+fn unforced_mount(ocf: &part::Ocf) -> Option<String> {
+    let force_unmount = ocf.options.get("force_unmount")?;
+    let is_unforced = ["false", "no", "off", "0"].contains(&force_unmount.to_ascii_lowercase().as_str());
+    if ocf.agent == "Filesystem" && is_unforced { ocf.options.get("directory").cloned() } else { None }
 }
 
 /// Extracts the timeout of an action from a resource agent's metadata.
@@ -240,12 +296,10 @@ fn base_environment(ocf: &part::Ocf, name: &str) -> Vec<EnvVar> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use palisade_config::PartKind;
     use palisade_proto::WorkloadId;
 
-    use super::super::driver::{ProcessTracking, SharedDriverState};
+    use super::super::driver::ProcessTracking;
     use super::super::{WorkloadOptions, WorkloadSpec};
     use super::*;
     use crate::testing::{TempDir, run_async};

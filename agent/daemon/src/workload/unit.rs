@@ -19,7 +19,7 @@ use palisade_os::sync::lock;
 
 mod autostart;
 mod external_work;
-mod mount_users;
+pub(super) mod mount_users;
 mod status;
 
 use autostart::{classify_autostart, describe_generator_start, is_wanted_by_generator};

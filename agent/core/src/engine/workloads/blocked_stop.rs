@@ -3,12 +3,14 @@
 //! Another process, such as an administrator's shell, can keep a file system mounted after the workload's
 //! service has stopped. The agent never kills that process (SAFE-14), and no other host may start the workload
 //! while the file system is mounted here (SAFE-1). So unless the workload is meant to stay stopped, this host
-//! abandons the move, and starts the workload again under the claim that it still holds.
+//! abandons the move or the failover, and starts the workload again under the claim that it still holds. A
+//! workload that has failed too often first waits for its backoff (see `failures`).
 
 use palisade_proto::{Duration, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
 
 use super::WorkloadPhase;
+use crate::action::WorkloadRunState;
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode, WorkloadState};
 
@@ -16,7 +18,7 @@ use crate::record::{self, AlarmCode, WorkloadState};
 /// service.
 const RETRY_DELAY: Duration = Duration::secs(300);
 
-/// A graceful stop that has left a file system mounted.
+/// A stop that has left a file system mounted.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct BlockedStop {
     /// The driver's description of the mount, and of the processes that use it.
@@ -27,11 +29,24 @@ pub(super) struct BlockedStop {
 impl Engine {
     /// Handles a stop that has ended the workload's service, but has left its file system mounted.
     pub(super) fn apply_blocked_stop(&mut self, id: WorkloadId, cause: &str) {
-        // SAFE-1: only a graceful stop shows that this host holds a cleared claim. The agent also kills
-        // workloads that it has never claimed.
-        if !matches!(self.workloads.phase(id), Some(WorkloadPhase::Stopping { is_kill: false, .. })) {
-            self.apply_stop_failure(id, cause);
-            return;
+        match self.workloads.phase(id) {
+            Some(WorkloadPhase::Stopping { is_kill: false, has_kill_failed: false }) => {}
+            // The driver has cleaned up after a failed start or a crash.
+            Some(WorkloadPhase::Starting | WorkloadPhase::Running) => {
+                self.forget_service(id);
+                self.count_failure(id, cause);
+                self.alarms.clear(&mut self.actions, (id, AlarmCode::WorkloadStateUnknown));
+            }
+            // The driver repeats its clean-up in place of a poll.
+            Some(WorkloadPhase::Stopping { has_kill_failed: true, .. }) => return self.kill_workload(id),
+            Some(WorkloadPhase::PartRestartPending(_)) => return,
+            // SAFE-1: in the remaining phases, this host may not hold a cleared claim. The agent also kills
+            // workloads that it has never claimed.
+            Some(WorkloadPhase::Stopping { is_kill: true, .. }) => return self.apply_stop_failure(id, cause),
+            Some(
+                WorkloadPhase::NotCheckedYet | WorkloadPhase::Claimed(_) | WorkloadPhase::AwaitingJournal(..),
+            )
+            | None => return self.apply_observed_state(id, WorkloadRunState::Unknown(cause.to_owned())),
         }
         // Unless the workload starts again first, the next poll escalates the stop to a kill.
         let phase = WorkloadPhase::Stopping { is_kill: false, has_kill_failed: true };

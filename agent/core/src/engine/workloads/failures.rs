@@ -177,7 +177,10 @@ impl Engine {
     fn may_retry_failed_workload(&mut self, id: WorkloadId) -> bool {
         let is_already_allowed = self.workloads.retry_allowed.contains(id);
         if self.workloads.local_phases.contains_key(&id) {
-            return is_already_allowed;
+            // No other host can start a workload whose file system is still mounted here.
+            let is_only_host = self.workloads.blocked_stops.contains_key(&id);
+            let is_retry_due = self.has_failed_too_often(id) && self.remaining_backoff(id).is_none();
+            return is_already_allowed || (is_only_host && is_retry_due);
         }
         if self.is_any_host_busy(id) || mutant::is_active(Mutant::NeverRetryFailedWorkload) {
             return false;

@@ -227,7 +227,7 @@ impl Engine {
 
 // The results of polls.
 impl Engine {
-    fn apply_observed_state(&mut self, id: WorkloadId, observed: WorkloadRunState) {
+    pub(super) fn apply_observed_state(&mut self, id: WorkloadId, observed: WorkloadRunState) {
         // An operator may do anything to an unmanaged workload, so its state is ignored. The exception is a
         // guest that has migrated away, which would otherwise seem to run on two hosts.
         if self.workloads.is_running_locally(id)

@@ -8,7 +8,7 @@ use crate::workload::helper_program::EXIT_EXEC_FAILED;
 use crate::workload::process::EnvVar;
 
 impl CommandDriver {
-    pub(super) fn unit(&self) -> String {
+    pub(in crate::workload) fn unit(&self) -> String {
         format!("palisade-workload-{}.service", self.tag)
     }
 

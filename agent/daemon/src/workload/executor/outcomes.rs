@@ -290,12 +290,16 @@ impl WorkloadExecutor {
         id: WorkloadId,
         result: Result<ObservedState, TaskError>,
     ) -> WorkloadReport {
-        let report = stop_report(result);
-        let Some(failed_start_reason) = self.entries.get_mut(&id).map(|entry| &mut entry.failed_start_reason)
-        else {
-            return report;
-        };
-        match (failed_start_reason.take(), report) {
+        let Some(entry) = self.entries.get_mut(&id) else { return stop_report(result) };
+        let (Ok(state_after) | Err(TaskError { state_after, .. })) = &result;
+        if let Some(reason) = &entry.failed_start_reason
+            && let ObservedState::StoppedWithLeftovers { description } = state_after
+            && entry.parts.has_busy_mount()
+        {
+            return WorkloadReport::StopBlocked(format!("{reason}, and {description}"));
+        }
+        let failed_start_reason = &mut entry.failed_start_reason;
+        match (failed_start_reason.take(), stop_report(result)) {
             (Some(reason), WorkloadReport::Stopped | WorkloadReport::KilledAfterFailedStop(_)) => {
                 WorkloadReport::StartFailed(reason)
             }

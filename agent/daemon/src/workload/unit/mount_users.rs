@@ -17,7 +17,11 @@ cut -d/ -f1 | sort -un | head | while read -r pid; do read -r name <"$pid/comm" 
 
 /// Describes a mount that is in use. The search runs in a unit of its own, because the agent lacks the
 /// privilege to inspect the processes of other users.
-pub(super) async fn describe(shared: &Arc<SharedDriverState>, unit: &str, mount_point: &str) -> String {
+pub(in crate::workload) async fn describe(
+    shared: &Arc<SharedDriverState>,
+    unit: &str,
+    mount_point: &str,
+) -> String {
     let program = HelperProgram::new(
         shared.clone(),
         format!("palisade-mount-users-{}.service", unit.replace('@', "-")),
