@@ -105,6 +105,19 @@ impl Fixture {
     }
 }
 
+/// Kills the services that the test has left running. Their scripts change into the temporary directory.
+impl Drop for Fixture {
+    fn drop(&mut self) {
+        for entry in palisade_testing::read_dir("/proc").into_iter().flatten().flatten() {
+            if fs::read_link(entry.path().join("cwd")).is_ok_and(|cwd| cwd.starts_with(self.dir.path()))
+                && let Ok(pid) = entry.file_name().to_string_lossy().parse()
+            {
+                let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL);
+            }
+        }
+    }
+}
+
 /// A temporary cgroup. Dropping it kills its processes and removes it.
 struct TestCgroup(PathBuf);
 
