@@ -7,6 +7,7 @@ mod states;
 mod stop_commands;
 mod transient;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -207,14 +208,44 @@ impl SystemdManager {
         Ok(Some(part_of_units.into_iter().filter(is_member).collect()))
     }
 
-    /// Returns the mounts that `unit` requires (`RequiresMountsFor=`), and that no other unit pulls in.
-    pub(crate) async fn exclusive_mounts(&self, unit: &str) -> Result<Vec<String>, BusError> {
-        let path = self.load_unit(unit).await?;
-        let mut mounts = Vec::new();
-        for property in ["Requires", "BindsTo"] {
-            mounts.extend(self.property::<Vec<String>>(unit, &path, UNIT_INTERFACE, property).await?);
+    /// Returns a unit with its member services, and the mounts that they require (`RequiresMountsFor=`).
+    async fn services_and_mounts(&self, unit: &str) -> Result<(Vec<String>, BTreeSet<String>), BusError> {
+        let mut services = self.member_services(unit).await?.unwrap_or_default();
+        services.push(unit.to_owned());
+        let mut mounts = BTreeSet::new();
+        for service in &services {
+            let path = self.load_unit(service).await?;
+            for property in ["Requires", "BindsTo"] {
+                mounts.extend(self.property::<Vec<String>>(service, &path, UNIT_INTERFACE, property).await?);
+            }
         }
         mounts.retain(|mount| mount.ends_with(".mount") && mount != "-.mount");
+        Ok((services, mounts))
+    }
+
+    /// Returns the mounts that have to be unmounted when `unit` stops, because nothing outside its workload
+    /// pulls them in. `workload_units` are in start order. A mount that several of them require belongs to the
+    /// first one, which stops last.
+    pub(crate) async fn exclusive_mounts(
+        &self,
+        unit: &str,
+        workload_units: &[String],
+    ) -> Result<Vec<String>, BusError> {
+        let (mut services, mut mounts) = self.services_and_mounts(unit).await?;
+        let mut workload_mounts = mounts.clone();
+        let mut is_earlier = true;
+        for other in workload_units {
+            if other == unit {
+                is_earlier = false;
+            } else if !mounts.is_empty() {
+                let (other_services, other_mounts) = self.services_and_mounts(other).await?;
+                if is_earlier {
+                    mounts.retain(|mount| !other_mounts.contains(mount));
+                }
+                services.extend(other_services);
+                workload_mounts.extend(other_mounts);
+            }
+        }
         let mut exclusive = Vec::new();
         for mount in &mounts {
             let path = self.load_unit(mount).await?;
@@ -223,9 +254,9 @@ impl SystemdManager {
                 dependents
                     .extend(self.property::<Vec<String>>(mount, &path, UNIT_INTERFACE, property).await?);
             }
-            // A nested mount always requires its parent mount. If both belong to `unit`, the parent is still
-            // exclusive to it.
-            if dependents.iter().all(|dependent| dependent == unit || mounts.contains(dependent)) {
+            // A nested mount always requires its parent mount. If the workload requires both, the parent is
+            // still exclusive to it.
+            if dependents.iter().all(|name| services.contains(name) || workload_mounts.contains(name)) {
                 exclusive.push(mount.clone());
             }
         }

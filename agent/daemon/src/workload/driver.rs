@@ -306,6 +306,7 @@ pub(super) struct PartContext<'a> {
     /// The zero-based position of the part in the workload.
     pub(super) index: usize,
     pub(super) part: &'a PartSpec,
+    pub(super) all_parts: &'a [PartSpec],
 }
 
 impl PartContext<'_> {
@@ -334,7 +335,8 @@ impl PartDriver {
         let part = spec.parts.get(index)?;
         // The tag of the first part is the plain workload id.
         let part_tag = if index == 0 { spec.id.to_string() } else { format!("{}-{index}", spec.id) };
-        let context = PartContext { shared, part_tag, workload_name: &spec.name, index, part };
+        let context =
+            PartContext { shared, part_tag, workload_name: &spec.name, index, part, all_parts: &spec.parts };
         Some(with_part!(&part.kind, kind => kind.create_driver(context)))
     }
 

@@ -4,7 +4,7 @@
 //!
 //! - *member services*, which are started by a unit that has no process of its own, as Debian's
 //!   `postgresql.service` starts one service for each database cluster;
-//! - mounts that exist only for the unit, and sockets or timers that would start it again;
+//! - mounts that exist only for the workload, and sockets or timers that would start it again;
 //! - *external work*, such as a container or an NFS export, which continues without the unit's processes, so
 //!   that only the unit's stop commands can end it.
 
@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use palisade_config::part;
+use palisade_config::{PartKind, part};
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::sync::lock;
 
@@ -50,6 +50,8 @@ const KILL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct UnitDriver {
     shared: Arc<SharedDriverState>,
     name: String,
+    /// The units of all parts of the workload, in start order. They may share mounts.
+    workload_units: Vec<String>,
     /// The configured timeout. With `None`, systemd applies the unit's own timeout, which a service can
     /// extend, as databases do during crash recovery.
     start_timeout: Option<Duration>,
@@ -93,13 +95,18 @@ pub(super) fn is_container_client(command: &[String]) -> bool {
 impl PartSettings for part::Systemd {
     fn create_driver(&self, context: PartContext<'_>) -> PartDriver {
         let part = context.part;
-        PartDriver::from(UnitDriver::new(
-            context.shared.clone(),
-            &self.unit,
-            part.start_timeout,
-            part.stop_timeout,
-        ))
+        let driver =
+            UnitDriver::new(context.shared.clone(), &self.unit, part.start_timeout, part.stop_timeout);
+        let workload_units = unit_names(context.all_parts.iter().map(|part| &part.kind));
+        PartDriver::from(UnitDriver { workload_units, ..driver })
     }
+}
+
+/// Returns the names of the systemd units among `parts`.
+pub(super) fn unit_names<'a>(parts: impl Iterator<Item = &'a PartKind>) -> Vec<String> {
+    let name_of =
+        |kind: &PartKind| if let PartKind::Systemd(part) = kind { Some(part.unit.clone()) } else { None };
+    parts.filter_map(name_of).collect()
 }
 
 #[async_trait]
@@ -284,6 +291,7 @@ impl UnitDriver {
         Self {
             shared,
             name: name.to_owned(),
+            workload_units: Vec::new(),
             start_timeout,
             stop_timeout,
             last_details: Mutex::default(),
@@ -314,7 +322,7 @@ impl UnitDriver {
                 return Ok(result);
             }
         }
-        for mount in systemd.exclusive_mounts(&self.name).await? {
+        for mount in systemd.exclusive_mounts(&self.name, &self.workload_units).await? {
             let result = unmount(systemd, &mount).await?;
             if result != SystemdJobResult::Done {
                 job = result;

@@ -10,6 +10,7 @@ use crate::bus::BusError;
 use crate::workload::STATUS_TIMEOUT;
 use crate::workload::driver::{ProcessTracking, SharedDriverState};
 use crate::workload::parts::may_provide_resources;
+use crate::workload::unit::unit_names;
 
 /// The resource agents that need an existing device, each with the option that specifies that device.
 const DEVICE_OPTIONS: [(&str, &str); 3] =
@@ -24,7 +25,7 @@ pub(super) async fn check(workload: &Workload, shared: &SharedDriverState) -> Ca
         return can_start;
     }
     for part in &workload.parts {
-        for device in devices_of(&part.kind, shared).await {
+        for device in devices_of(&part.kind, workload, shared).await {
             if shared.is_file_missing(device.clone()).await {
                 can_start = can_start
                     .and(CanStart::Doubtful(format!("the device {} does not exist", device.display())));
@@ -39,14 +40,14 @@ pub(super) async fn check(workload: &Workload, shared: &SharedDriverState) -> Ca
 
 /// Returns the devices that a part needs. Virtual machines and replicas are skipped, because the processes
 /// that manage them check their disks.
-async fn devices_of(kind: &PartKind, shared: &SharedDriverState) -> Vec<PathBuf> {
+async fn devices_of(kind: &PartKind, workload: &Workload, shared: &SharedDriverState) -> Vec<PathBuf> {
     if let PartKind::Ocf(resource) = kind {
         return device_of_resource(resource).into_iter().collect();
     }
     if let (PartKind::Systemd(service), ProcessTracking::SystemdUnits) = (kind, &shared.process_tracking) {
         // An error is ignored here, because polling the unit reports it too.
         return shared
-            .run_on_bus(STATUS_TIMEOUT, devices_of_unit(&service.unit, shared))
+            .run_on_bus(STATUS_TIMEOUT, devices_of_unit(&service.unit, workload, shared))
             .await
             .unwrap_or_default();
     }
@@ -58,11 +59,16 @@ fn device_of_resource(resource: &part::Ocf) -> Option<PathBuf> {
     device_path(resource.options.get(*option)?)
 }
 
-/// The devices of the file systems that are mounted only for this unit.
-async fn devices_of_unit(unit: &str, shared: &SharedDriverState) -> Result<Vec<PathBuf>, BusError> {
+/// The devices of the file systems that are mounted only for this unit and its workload.
+async fn devices_of_unit(
+    unit: &str,
+    workload: &Workload,
+    shared: &SharedDriverState,
+) -> Result<Vec<PathBuf>, BusError> {
     let systemd = shared.systemd().await?;
     let mut devices = Vec::new();
-    for mount in systemd.exclusive_mounts(unit).await? {
+    let workload_units = unit_names(workload.parts.iter().map(|part| &part.kind));
+    for mount in systemd.exclusive_mounts(unit, &workload_units).await? {
         devices.extend(device_path(&systemd.mount_source(&mount).await?));
     }
     Ok(devices)

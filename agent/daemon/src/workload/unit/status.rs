@@ -97,7 +97,7 @@ impl UnitDriver {
             member_states.push(systemd.state_with_job(member).await?);
         }
         let mut active_mounts = Vec::new();
-        for mount in systemd.exclusive_mounts(&self.name).await? {
+        for mount in systemd.exclusive_mounts(&self.name, &self.workload_units).await? {
             if systemd.is_active(&mount).await? {
                 active_mounts.push(mount);
             }
