@@ -224,7 +224,7 @@ impl SystemdManager {
     }
 
     /// Returns the mounts that have to be unmounted when `unit` stops, because nothing outside its workload
-    /// pulls them in. `workload_units` are in start order. A mount that several of them require belongs to the
+    /// needs them. `workload_units` are in start order. A mount that several of them require belongs to the
     /// first one, which stops last.
     pub(crate) async fn exclusive_mounts(
         &self,
@@ -256,11 +256,25 @@ impl SystemdManager {
             }
             // A nested mount always requires its parent mount. If the workload requires both, the parent is
             // still exclusive to it.
-            if dependents.iter().all(|name| services.contains(name) || workload_mounts.contains(name)) {
+            dependents.retain(|name| !services.contains(name) && !workload_mounts.contains(name));
+            if self.are_all_stopped_services(&dependents).await? {
                 exclusive.push(mount.clone());
             }
         }
         Ok(exclusive)
+    }
+
+    /// Whether `units` has only services that do not need their mounts now, such as a backup between its runs.
+    async fn are_all_stopped_services(&self, units: &[String]) -> Result<bool, BusError> {
+        if !units.iter().all(|unit| unit.ends_with(".service")) {
+            return Ok(false);
+        }
+        for unit in units {
+            if !matches!(self.state_with_job(unit).await?.0, ActiveState::Inactive | ActiveState::Failed) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Whether a service has an `ExecStop=` command. Such a command may do cleanup that killing the service's
