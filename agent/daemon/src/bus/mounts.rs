@@ -4,6 +4,21 @@ use std::collections::BTreeSet;
 
 use super::{ActiveState, BusError, SystemdManager, UNIT_INTERFACE};
 
+/// A mount that has to be unmounted when a workload stops.
+pub(crate) struct WorkloadMount {
+    pub(crate) unit: String,
+    /// Whether a job outside the workload, such as a backup, requires the mount at the moment.
+    pub(crate) is_required_by_job: bool,
+}
+
+/// How the units outside a workload use one of its mounts.
+enum OutsideUse {
+    None,
+    RunningJob,
+    /// The mount is wanted at boot, or by a service that keeps running.
+    Permanent,
+}
+
 impl SystemdManager {
     /// Returns a unit with its member services, and the mounts that they require (`RequiresMountsFor=`).
     async fn services_and_mounts(&self, unit: &str) -> Result<(Vec<String>, BTreeSet<String>), BusError> {
@@ -21,13 +36,13 @@ impl SystemdManager {
     }
 
     /// Returns the mounts that have to be unmounted when `unit` stops, because nothing outside its workload
-    /// needs them. `workload_units` are in start order. A mount that several of them require belongs to the
-    /// first one, which stops last.
+    /// needs them permanently. `workload_units` are in start order. A mount that several of them require
+    /// belongs to the first one, which stops last.
     pub(crate) async fn exclusive_mounts(
         &self,
         unit: &str,
         workload_units: &[String],
-    ) -> Result<Vec<String>, BusError> {
+    ) -> Result<Vec<WorkloadMount>, BusError> {
         let (mut services, mut mounts) = self.services_and_mounts(unit).await?;
         let mut workload_mounts = mounts.clone();
         let mut is_earlier = true;
@@ -54,23 +69,34 @@ impl SystemdManager {
             // A nested mount always requires its parent mount. If the workload requires both, the parent is
             // still exclusive to it.
             dependents.retain(|name| !services.contains(name) && !workload_mounts.contains(name));
-            if self.are_all_stopped_services(&dependents).await? {
-                exclusive.push(mount.clone());
-            }
+            let is_required_by_job = match self.outside_use(&dependents).await? {
+                OutsideUse::None => false,
+                OutsideUse::RunningJob => true,
+                OutsideUse::Permanent => continue,
+            };
+            exclusive.push(WorkloadMount { unit: mount.clone(), is_required_by_job });
         }
         Ok(exclusive)
     }
 
-    /// Whether `units` has only services that do not need their mounts now, such as a backup between its runs.
-    async fn are_all_stopped_services(&self, units: &[String]) -> Result<bool, BusError> {
+    async fn outside_use(&self, units: &[String]) -> Result<OutsideUse, BusError> {
         if !units.iter().all(|unit| unit.ends_with(".service")) {
-            return Ok(false);
+            return Ok(OutsideUse::Permanent);
         }
+        let mut outside_use = OutsideUse::None;
         for unit in units {
-            if !matches!(self.state_with_job(unit).await?.0, ActiveState::Inactive | ActiveState::Failed) {
-                return Ok(false);
+            let (state, _) = self.state_with_job(unit).await?;
+            if matches!(state, ActiveState::Inactive | ActiveState::Failed) {
+                continue;
             }
+            // A `oneshot` service is `activating` for as long as it runs.
+            let is_job = state == ActiveState::Activating
+                || self.active_triggers(unit).await?.iter().any(|trigger| trigger.ends_with(".timer"));
+            if !is_job {
+                return Ok(OutsideUse::Permanent);
+            }
+            outside_use = OutsideUse::RunningJob;
         }
-        Ok(true)
+        Ok(outside_use)
     }
 }

@@ -9,6 +9,7 @@
 //!   that only the unit's stop commands can end it.
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -57,6 +58,8 @@ pub(super) struct UnitDriver {
     start_timeout: Option<Duration>,
     stop_timeout: Option<Duration>,
     last_details: Mutex<UnitDetails>,
+    /// Whether the unit has run on this host, and has not been seen completely stopped since.
+    has_run: AtomicBool,
     /// A marker file that is created when the unit is seen to have external work, and removed when that work
     /// has ended. A file is used because the agent may restart meanwhile.
     external_work_marker: PathBuf,
@@ -295,6 +298,7 @@ impl UnitDriver {
             start_timeout,
             stop_timeout,
             last_details: Mutex::default(),
+            has_run: AtomicBool::new(false),
             external_work_marker,
         }
     }
@@ -322,8 +326,14 @@ impl UnitDriver {
                 return Ok(result);
             }
         }
-        for mount in systemd.exclusive_mounts(&self.name, &self.workload_units).await? {
-            let result = unmount(systemd, &mount).await?;
+        let mounts = systemd.exclusive_mounts(&self.name, &self.workload_units).await?;
+        // SAFE-14: systemd would stop the job together with the mount, or with one of its parents. The next
+        // poll reports the mounts as left over instead.
+        if mounts.iter().any(|mount| mount.is_required_by_job) {
+            return Ok(job);
+        }
+        for mount in mounts {
+            let result = unmount(systemd, &mount.unit).await?;
             if result != SystemdJobResult::Done {
                 job = result;
             }

@@ -69,7 +69,7 @@ async fn devices_of_unit(
     let mut devices = Vec::new();
     let workload_units = unit_names(workload.parts.iter().map(|part| &part.kind));
     for mount in systemd.exclusive_mounts(unit, &workload_units).await? {
-        devices.extend(device_path(&systemd.mount_source(&mount).await?));
+        devices.extend(device_path(&systemd.mount_source(&mount.unit).await?));
     }
     Ok(devices)
 }

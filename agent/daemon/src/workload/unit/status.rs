@@ -4,10 +4,12 @@
 //! Another host may start the workload as soon as this host reports it as stopped. A unit therefore counts as
 //! stopped only if it has no processes, mounts or unfinished stop commands left.
 
+use std::sync::atomic::Ordering;
+
 use palisade_os::sync::lock;
 
 use super::{UnitDetails, UnitDriver, external_work, is_container_client};
-use crate::bus::{ActiveState, BusError};
+use crate::bus::{ActiveState, BusError, SystemdManager};
 use crate::workload::cgroup::{Cgroup, mount_point};
 use crate::workload::{ObservedState, STATUS_TIMEOUT};
 
@@ -73,6 +75,9 @@ impl UnitDriver {
             };
         }
         let state = combine_with_members(own_state, is_active, member_states);
+        if state == ObservedState::Running {
+            self.has_run.store(true, Ordering::Relaxed);
+        }
         if state != ObservedState::Stopped {
             return state;
         }
@@ -85,6 +90,7 @@ impl UnitDriver {
             lock(&self.last_details).leftover_mounts = view.active_mounts;
             return ObservedState::StoppedWithLeftovers { description };
         }
+        self.has_run.store(false, Ordering::Relaxed);
         ObservedState::Stopped
     }
 
@@ -96,12 +102,7 @@ impl UnitDriver {
         for member in member_names.iter().flatten() {
             member_states.push(systemd.state_with_job(member).await?);
         }
-        let mut active_mounts = Vec::new();
-        for mount in systemd.exclusive_mounts(&self.name, &self.workload_units).await? {
-            if systemd.is_active(&mount).await? {
-                active_mounts.push(mount);
-            }
-        }
+        let active_mounts = self.active_mounts(&systemd).await?;
         let is_between_restarts =
             active_state == ActiveState::Activating && systemd.is_between_restarts(&self.name).await?;
         let has_stop_command = systemd.has_stop_command(&self.name).await?;
@@ -123,6 +124,21 @@ impl UnitDriver {
             is_detached,
             is_stop_unfinished,
         })
+    }
+
+    async fn active_mounts(&self, systemd: &SystemdManager) -> Result<Vec<String>, BusError> {
+        let mounts = systemd.exclusive_mounts(&self.name, &self.workload_units).await?;
+        // On a spare host, a job has mounted the file system for itself.
+        if !self.has_run.load(Ordering::Relaxed) && mounts.iter().any(|mount| mount.is_required_by_job) {
+            return Ok(Vec::new());
+        }
+        let mut active_mounts = Vec::new();
+        for mount in mounts {
+            if systemd.is_active(&mount.unit).await? {
+                active_mounts.push(mount.unit);
+            }
+        }
+        Ok(active_mounts)
     }
 }
 
