@@ -76,6 +76,20 @@ fn hosts_that_end_their_maintenance_simultaneously_all_rejoin() {
     world.run_until(15_000, "c and d rejoin", |world| world.hosts[&0].engine.view().len() == 4);
 }
 
+/// The agent restarts to rejoin. A host that accepts another order during that restart must already know that
+/// the maintenance has ended, or its own set of orders would bring the maintenance back.
+#[test]
+fn a_host_announces_the_end_of_its_maintenance_before_its_agent_restarts() {
+    let mut world = World::settled(3, 0);
+    world.submit(2, maintenance_order(2, Some(HOUR)));
+    world.run(3_000);
+
+    world.submit(2, maintenance_order(2, None));
+    world.panic(2);
+    world.run(10);
+    assert!(world.hosts.values().all(|host| host.engine.admin_state().maintenance_until.is_empty()));
+}
+
 #[test]
 fn an_adopted_order_can_be_ended_on_another_host() {
     let mut world = World::settled(3, 0);

@@ -311,6 +311,11 @@ impl Engine {
         self.operator_state.admin_state.maintenance_until.remove(&host);
         self.await_order_confirmation(OrderSubject::Maintenance(host));
         self.commit_admin_change(format!("operator {operator}"));
+        // This agent may now restart in order to rejoin. If another host accepted an order in the meantime
+        // without knowing this one, its set of orders would bring the maintenance back.
+        if self.has_left_with_process_running() {
+            self.send_heartbeat();
+        }
         Ok(format!(
             "{name} is no longer in maintenance, and joins the cluster when its agent answers. If {name} is off, power it on by hand. Its workloads do not return by themselves"
         ))
