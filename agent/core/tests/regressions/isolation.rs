@@ -12,7 +12,9 @@
 use std::sync::Arc;
 
 use palisade_config::Cluster;
-use palisade_core::action::{DeviceOrder, StorageHealth, WorkloadAction, WorkloadReport, WorkloadRunState};
+use palisade_core::action::{
+    DeviceOrder, EngineAction, StorageHealth, WorkloadAction, WorkloadReport, WorkloadRunState,
+};
 use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_core::record::{self, Event};
 use palisade_ladder::{
@@ -282,6 +284,60 @@ fn a_host_acts_on_an_isolation_that_a_peer_reports() {
             "an isolated host kills its workloads, whichever storage it has lost"
         );
     }
+}
+
+/// The peers unblock a host that has left. Its kernel would then complete the writes of the stopped workloads,
+/// and overwrite the data of the host that has taken over.
+#[test]
+fn safe_1_a_host_that_may_be_isolated_leaves_only_after_flushing_its_disks() {
+    let [b, c] = peers();
+    let san_a = "[[storage]]\nname = \"lun\"\npath = \"/lun\"\n[[device]]\nname = \"san-a\"\nkind = \"agent\"\n\
+                 fences = \"a\"\nagent = \"fence_san\"\noptions = { plug = 3 }\nproof = \"storage_revoked\"\n\
+                 storage = [\"lun\"]\nlevel = 2\n";
+    let has_left = |bench: &Bench| bench.last_heartbeat().presence == MemberPresence::Left;
+    for knows_of_isolation in [true, false] {
+        let mut bench = Bench::new(3, san_a, &[b, c]);
+        bench.run_with_peers(2_500, &[b, c]);
+        bench.report(WorkloadReport::Started);
+        if knows_of_isolation {
+            let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq() + 1, &[b, c]);
+            heartbeat.isolated = [bench.me()].into_iter().collect();
+            bench.receive(heartbeat);
+        } else {
+            bench.run_with_peers(2_000, &[]);
+            bench.engine.handle_leave("an operator stops the agent", Time(bench.now));
+        }
+        bench.report(WorkloadReport::Stopped);
+        bench.run_with_peers(10_000, &[]);
+        assert!(!has_left(&bench) && bench.exits().is_empty(), "knows: {knows_of_isolation}");
+
+        let last_flush = bench.actions.iter().rev().find_map(|(_, action)| match action {
+            EngineAction::FlushDisks(requested_at) => Some(*requested_at),
+            _ => None,
+        });
+        bench.engine.handle_flushed(last_flush.unwrap(), Time(bench.now));
+        bench.process_actions();
+        assert!(has_left(&bench), "knows: {knows_of_isolation}");
+    }
+}
+
+/// A host whose switch port stays closed cannot ask to rejoin. So the coordinator has to end an isolation even
+/// if another host, or an earlier process, has carried it out.
+#[test]
+fn a_coordinator_ends_an_isolation_that_it_has_not_ordered() {
+    let [b, c] = peers();
+    let mut bench = after_losing_c("level = 2");
+    let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq() + 1, &[b]);
+    heartbeat.isolated = [c].into_iter().collect();
+    bench.receive(heartbeat);
+    bench.run_with_dead_bmc(2_000, &[b]);
+    assert!(bench.announces_isolated(c) && bench.last_order(SAN).is_none());
+
+    bench.confirm_off(HOST_C).unwrap();
+    bench.run_with_dead_bmc(60_000, &[b]);
+    assert!(
+        bench.device_orders.iter().any(|order| order.device == SAN && order.command == DeviceCommand::On)
+    );
 }
 
 /// When hosts form a new cluster (a cold start), they check whether the silent hosts are off. The state of a

@@ -187,9 +187,11 @@ impl SimWorld {
     }
 
     /// Simulates a flush of the host's disks. In most cases the flush hangs, so that the watchdog is needed.
+    /// It always completes on a host that can be isolated, which could otherwise never rejoin.
     pub(super) fn flush_disks(&mut self, host: usize, requested_at: Time) {
-        let (completes, machine) =
-            (self.setup.fence_delay_ms > 0 && self.rng.chance(500), &mut self.machines[host]);
+        let completes =
+            self.setup.isolation.is_some() || (self.setup.fence_delay_ms > 0 && self.rng.chance(500));
+        let machine = &mut self.machines[host];
         if let Some(process) = machine.process.as_mut().filter(|_| completes) {
             process.engine.handle_flushed(requested_at, machine.clock.time(self.now));
         }

@@ -31,6 +31,30 @@ impl Engine {
         self.cluster.devices_of(host).any(|device| device.kind.is_unfenced_by_own_host())
     }
 
+    /// Whether `host` can be isolated, and the coordinator then opens its paths as soon as it has left.
+    pub(in crate::engine) fn is_unfenced_by_peers(&self, host: HostId) -> bool {
+        self.isolation_effect(host).is_some() && !self.is_self_unfencing(host)
+    }
+
+    /// Whether this host has to flush its disks before it announces that it has left.
+    ///
+    /// SAFE-1: the kernel of an isolated host may hold writes that it retries once the paths are open. They
+    /// would overwrite the data of the host that has taken over. A host without a quorum may be isolated
+    /// without knowing it.
+    pub(in crate::engine) fn must_flush_before_leaving(&self) -> bool {
+        self.is_admitted()
+            && self.is_unfenced_by_peers(self.me.host)
+            && (self.is_incarnation_ending() || !self.is_quorate(self.now))
+    }
+
+    /// Notes that the paths of a dead incarnation have to be opened. Every member does so, because the
+    /// coordinator that has closed them may have restarted or left since.
+    pub(in crate::engine) fn note_closed_paths_of_dead(&mut self, victim: Incarnation) {
+        if self.electorate.is_isolated(victim) && self.is_unfenced_by_peers(victim.host) {
+            self.fences.hosts_with_closed_paths.insert(victim.host);
+        }
+    }
+
     /// Whether this host still has to open its own paths before it can be admitted. An admitted incarnation
     /// never does so again, not even after a restart of its agent, because that could undo its isolation.
     pub(in crate::engine) fn must_unfence_self(&self) -> bool {

@@ -68,7 +68,7 @@ pub(crate) struct FencingState {
     unfenced_incarnations: BTreeSet<Incarnation>,
     /// The time until which a device may still execute an order that it never answered.
     unanswered_orders_until: BTreeMap<(HostId, FenceEffect), Time>,
-    /// The hosts whose paths this host may have closed, and has not opened since.
+    /// The hosts whose paths may be closed, and that this host has not opened since.
     hosts_with_closed_paths: BTreeSet<HostId>,
     /// The state of the local firewall's rules against each other host.
     peer_firewalls: BTreeMap<HostId, PeerFirewall>,

@@ -66,6 +66,7 @@ impl Engine {
         self.lost_hosts.allowed_to_return.remove(&host);
         self.lost_hosts.quarantined.remove(&host);
         self.lost_hosts.expected_back_since.remove(&host);
+        self.fences.hosts_with_closed_paths.remove(&host);
         self.update_power_state_on_join(host);
         self.alarms.clear(&mut self.actions, stays_off_alarm_key(host));
         self.alarms.clear(&mut self.actions, (host, AlarmCode::HostNotBack));

@@ -63,8 +63,7 @@ pub(crate) struct QuorumState {
     has_self_fenced: bool,
     #[serde(default)]
     site_change: SiteChange,
-    /// Whether the kernel may still hold unwritten data of the workloads that were killed at the end of the
-    /// grace period.
+    /// Whether the kernel may still hold unwritten data of the workloads that this host has given up.
     #[serde(default)]
     may_have_pending_writes: bool,
     /// When the daemon was asked to flush that data to the disks.

@@ -43,6 +43,7 @@ impl Engine {
             self.note_quorum_gap_end();
             self.quorum.held_since.get_or_insert(self.now);
             self.quorum.lost_since = None;
+            self.quorum.flush_requested_at = None;
             self.watchdog.feeds_until = None;
         } else if was_quorate && !is_quorate {
             self.end_quorum(self.now);

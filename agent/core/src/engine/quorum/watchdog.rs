@@ -74,6 +74,7 @@ impl Engine {
     pub(in crate::engine) fn leave_before_watchdog_reset(&mut self) {
         let Some(config) = &self.cluster.watchdog else { return };
         let Some(lost_at) = self.quorum.lost_since else { return };
+        let delay = Duration(config.tolerated_quorum_loss().0.saturating_sub(MAX_LEAVE_DURATION.0));
         let is_idle = self.quorum.has_self_fenced && self.busy_workloads().is_empty();
         if !is_idle
             || !self.watchdog.is_armed
@@ -86,15 +87,11 @@ impl Engine {
         // The kernel could still write the data of killed workloads after another host has taken them over.
         // So this host leaves only after a flush. If the flush does not finish in time, the watchdog resets
         // the host, which discards the data.
-        if self.quorum.may_have_pending_writes && !mutant::is_active(Mutant::LeaveWithoutFlushingWrites) {
-            if self.quorum.flush_requested_at.is_none() {
-                self.quorum.flush_requested_at = Some(self.now);
-                self.actions.push_back(EngineAction::FlushDisks(self.now));
-            }
+        let needs_flush = self.quorum.may_have_pending_writes || self.is_unfenced_by_peers(self.me.host);
+        if needs_flush && !mutant::is_active(Mutant::LeaveWithoutFlushingWrites) && !self.poll_flush() {
             return;
         }
 
-        let delay = Duration(config.tolerated_quorum_loss().0.saturating_sub(MAX_LEAVE_DURATION.0));
         let leave_at = self.feeding_deadline(lost_at).after(delay);
         if self.now < leave_at {
             self.wake_at(leave_at);
@@ -103,6 +100,17 @@ impl Engine {
         self.leave_and_rejoin(
             "this host has no quorum and runs no workloads, so it leaves before its watchdog resets it",
         );
+    }
+
+    /// Returns whether the disks have been flushed, and requests the flush if necessary. Call this only after
+    /// all workloads have ended.
+    pub(in crate::engine) fn poll_flush(&mut self) -> bool {
+        if self.quorum.flush_requested_at.is_none() {
+            self.quorum.flush_requested_at = Some(self.now);
+            self.quorum.may_have_pending_writes = true;
+            self.actions.push_back(EngineAction::FlushDisks(self.now));
+        }
+        !self.quorum.may_have_pending_writes
     }
 
     /// Handles the completion of the flush that the engine requested at `requested_at`.
