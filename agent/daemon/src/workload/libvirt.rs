@@ -8,6 +8,7 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -35,6 +36,7 @@ use virsh::{Virsh, append_list_command, describe_run_error};
 pub(super) use keeper::GuestKeeperClient;
 pub(super) use states::SharedDomainQueries;
 
+mod autostart;
 mod keeper;
 mod migration;
 mod migration_state;
@@ -75,6 +77,8 @@ pub(super) struct DomainDriver {
     /// The reason for the most recently read state, such as why the guest is paused.
     condition: std::sync::Mutex<GuestCondition>,
     cached_state: state_cache::DomainStateCache,
+    /// Whether libvirt has not answered the last query for autostart, so that this host refuses the guest.
+    is_autostart_unknown: AtomicBool,
     migration_state: Mutex<MigrationState>,
     creation: Arc<PendingDomainCreation>,
     /// Runs `virsh` outside the agent's sandbox, which hides root's SSH keys.
@@ -94,6 +98,7 @@ impl PartSettings for part::Libvirt {
             timeouts: context.timeouts(),
             condition: std::sync::Mutex::new(GuestCondition::Ordinary),
             cached_state: state_cache::DomainStateCache::default(),
+            is_autostart_unknown: AtomicBool::new(false),
             migration_state: Mutex::default(),
             creation: shared.pending_domain_creation(&name),
             unsandboxed_helper: HelperProgram::new(shared, unit, description, HelperKind::ServiceClient),
@@ -224,7 +229,8 @@ impl PartBackend for DomainDriver {
         // This is checked first, because a creation that finishes after the poll may start a domain that the
         // poll has missed.
         let pending_creation_pid = self.pending_creation_pid().await;
-        let state = self.poll_state().await;
+        let state =
+            if self.is_off_without_libvirt() { Ok(DomainState::Off) } else { self.poll_state().await };
         if let Ok(state) = state {
             let migration_condition = self.migration_state.lock().await.update(&self.virsh, state).await;
             let condition = self.condition_of(state).await;
@@ -261,31 +267,9 @@ impl PartBackend for DomainDriver {
     }
 
     async fn autostart(&self) -> Autostart {
-        let definitions = Path::new(palisade_libvirt::DEFINITIONS_FOLDER);
-        let name = &self.name();
-        if self.virsh.uri == SYSTEM_URI && state_cache::starts_at_next_boot(definitions, name) {
-            let description = format!(
-                "libvirt starts domain {name} at the next boot. Run `virsh autostart --once --disable` for it, so that only the agent starts it"
-            );
-            return Autostart::On { description };
-        }
-        if self.virsh.uri == SYSTEM_URI
-            && self.cached_state.is_confirmed()
-            && state_cache::is_autostart_ruled_out(definitions, name)
-        {
-            return Autostart::Off;
-        }
-        match self.shared.domain_states.find_autostart_domain(&self.virsh, STATUS_TIMEOUT).await {
-            Ok(None) => Autostart::Off,
-            Ok(Some(uuid)) => {
-                let domain = DomainRef::by_plain_name(name).unwrap_or(uuid);
-                let description = format!(
-                    "libvirt starts domain {name} at boot. Run `virsh autostart --disable {domain}`, so that only the agent starts it"
-                );
-                Autostart::On { description }
-            }
-            Err(reason) => Autostart::Unknown { reason },
-        }
+        let autostart = self.read_autostart().await;
+        self.is_autostart_unknown.store(matches!(autostart, Autostart::Unknown { .. }), Ordering::Relaxed);
+        autostart
     }
 
     async fn migrate(&self, destination: &str, task: MigrationTask<'_>) -> Result<(), MigrateError> {
@@ -521,6 +505,9 @@ impl DomainDriver {
     }
 
     async fn destroy(&self) -> Result<(), String> {
+        if self.is_off_without_libvirt() {
+            return Ok(());
+        }
         // QEMU is killed first, because a hung libvirt daemon must not keep a guest alive.
         let killed_pid = kill_process(Path::new(STATUS_FOLDER), &self.name());
         match self.virsh.run_on_domain("destroy", &[], DESTROY_TIMEOUT).await {

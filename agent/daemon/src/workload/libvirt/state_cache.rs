@@ -16,6 +16,9 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use nix::errno::Errno;
+use nix::sys::signal::kill;
+use nix::unistd::Pid;
 use palisade_libvirt::{DomainState, is_running_in_status_xml};
 use palisade_os::sync::lock;
 
@@ -120,6 +123,19 @@ impl DomainStateCache {
     }
 }
 
+/// SAFE-1: whether the files in `folder` prove that the guest has no process. libvirt creates them when it
+/// starts a process for the guest, even to receive a migration. They stay behind if that process ends while
+/// libvirt is down, and the folder itself is missing if libvirt has not run since the boot.
+pub(super) fn is_process_ruled_out(folder: &Path, name: &str) -> bool {
+    match fs::read_to_string(folder.join(format!("{name}.pid"))) {
+        Ok(pid) => pid.trim().parse().is_ok_and(|pid| kill(Pid::from_raw(pid), None) == Err(Errno::ESRCH)),
+        Err(error) => {
+            error.kind() == ErrorKind::NotFound
+                && matches!(folder.join(format!("{name}.xml")).try_exists(), Ok(false))
+        }
+    }
+}
+
 /// SAFE-9: whether libvirt certainly does not start the guest at boot. That requires `folder`, which holds
 /// libvirt's definitions, to exist and to have no autostart link for the guest
 /// (`virDomainObjListLoadConfig`).
@@ -150,6 +166,21 @@ mod tests {
         fs::create_dir(dir.path().join("autostart")).unwrap();
         std::os::unix::fs::symlink("../erp.xml", dir.path().join("autostart/erp.xml")).unwrap();
         assert!(!is_autostart_ruled_out(dir.path(), "erp"));
+    }
+
+    #[test]
+    fn safe_1_a_process_is_ruled_out_only_by_missing_files_or_a_dead_pid() {
+        let dir = TempDir::new();
+        assert!(is_process_ruled_out(&dir.path().join("none"), "erp"));
+        fs::write(dir.path().join("erp.xml"), "").unwrap();
+        assert!(!is_process_ruled_out(dir.path(), "erp"), "libvirt may be starting the guest");
+        // Linux never assigns a pid as large as `i32::MAX`.
+        for (pid, expected) in
+            [(String::new(), false), (std::process::id().to_string(), false), (i32::MAX.to_string(), true)]
+        {
+            fs::write(dir.path().join("erp.pid"), &pid).unwrap();
+            assert_eq!(is_process_ruled_out(dir.path(), "erp"), expected, "{pid}");
+        }
     }
 
     #[test]
