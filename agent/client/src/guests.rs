@@ -55,8 +55,7 @@ pub fn status_file(domain: &str) -> PathBuf {
 /// migration.
 ///
 /// Callers use this instead of starting a program to query libvirt, because that program would compete with
-/// libvirt for CPU time and prolong the pause. `false` is always safe, because the caller then asks libvirt
-/// itself.
+/// libvirt for CPU time and prolong the pause.
 #[must_use]
 pub fn is_waiting_in_migration(domain: &str) -> bool {
     let status = std::fs::read_to_string(status_file(domain));
@@ -80,15 +79,23 @@ pub fn pending_writes_file(domain: &str) -> PathBuf {
     format!("/run/palisade/guest-{domain}.unwritten").into()
 }
 
-/// Extracts the guest's process id from a status file, if the guest is paused for a migration.
+/// Extracts the guest's process id from a status file, if the guest is arriving or is paused for a migration.
+///
+/// In a post-copy migration, the guest already runs on the destination while the source still has a part of
+/// its memory. It counts as arriving meanwhile, because killing either process would destroy the guest.
 ///
 /// For the format, see `virDomainObjFormat` and `qemuDomainObjPrivateXMLFormatJob` in libvirt's source.
 fn pid_if_migrating(status: &str) -> Option<&str> {
-    let (_, rest) = status.split_once("<domstatus state='paused' reason='")?;
+    let (_, rest) = status.split_once("<domstatus state='")?;
+    let (state, rest) = rest.split_once("' reason='")?;
     let (reason, rest) = rest.split_once("' pid='")?;
-    let is_arriving = reason == "starting up" && rest.contains(" async='migration in'");
     let (pid, _) = rest.split_once('\'')?;
-    if reason == "migration" || is_arriving { Some(pid) } else { None }
+    let is_migrating = match (state, reason) {
+        ("paused", "migration") | ("running", "post-copy" | "post-copy failed") => true,
+        ("paused", "starting up") => rest.contains(" async='migration in'"),
+        (_, _) => false,
+    };
+    if is_migrating { Some(pid) } else { None }
 }
 
 /// Whether the setting `state` refers to a DRBD volume rather than a folder.
@@ -254,6 +261,8 @@ mod tests {
             ("paused", "starting up", "migration in", Some("7")),
             ("paused", "starting up", "start", None),
             ("paused", "user", "migration in", None),
+            ("running", "post-copy", "migration in", Some("7")),
+            ("running", "post-copy failed", "migration in", Some("7")),
             ("running", "migrated", "migration in", None),
         ] {
             let status = format!(
