@@ -429,7 +429,6 @@ pub(super) fn create_staging_folder(staging_folder: &Path, run: &JobRun<'_>) -> 
 }
 
 pub(super) fn recreate_empty_folder(staging_folder: &Path) -> Result<(), String> {
-    // The folder may be left over from a host that failed while restoring to shared storage.
     leftovers::remove(staging_folder)?;
     let folder = staging_folder.parent().unwrap_or(staging_folder);
     fs::create_dir_all(folder).map_err(with_path(folder))?;

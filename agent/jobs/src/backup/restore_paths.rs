@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use nix::errno::Errno;
-use nix::unistd::{AccessFlags, access};
+use nix::unistd::{AccessFlags, access, gethostname};
 use palisade_client::guests::{guests_of, is_drbd_volume};
 use palisade_config::BackupTool;
 use palisade_guests::backup::{GuestPlacement, NEW_FOLDER_HINT, devices, disk_ownership, overlay};
@@ -101,10 +101,12 @@ impl RestoredPath {
         } else {
             None
         };
+        // SAFE-14: the name includes the host. On shared storage, a host that cleans up after a crash would
+        // otherwise delete the files of a restore that another host has begun since.
+        let host = gethostname().map_err(|error| format!("this host's name cannot be read: {error}"))?;
         Ok(Self {
             set_aside_path,
-            staging_folder: folder
-                .join(format!("{STAGE_PREFIX}{:016x}", checksum(target.as_os_str().as_bytes()))),
+            staging_folder: folder.join(format!("{}-{}", staging_prefix(&target), host.display())),
             mount_point: layout.mount_point_of(&target),
             inner_mounts: data_mounts_below(&target, layout),
             is_for_device: false,
@@ -228,6 +230,11 @@ pub(super) fn plan_paths(
     add_inner_mounts(&mut paths, time, &layout)?;
     check_distinct(&paths, &layout)?;
     Ok((paths, left_out))
+}
+
+/// Returns the start of the name that each host gives its staging folder for `target`.
+pub(super) fn staging_prefix(target: &Path) -> String {
+    format!("{STAGE_PREFIX}{:016x}", checksum(target.as_os_str().as_bytes()))
 }
 
 fn live_path_of(backup_path: &Path, guest: Option<&GuestPlacement>) -> PathBuf {

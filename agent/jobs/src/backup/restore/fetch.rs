@@ -9,6 +9,7 @@ use std::process::Command;
 use std::time::SystemTime;
 
 use palisade_config::BackupTool;
+use palisade_os::file;
 
 use super::{PlannedRestore, RESTORING_STEP, RestoredPath, fetch_path, recreate_empty_folder};
 use crate::backup::attributes::FileAttributes;
@@ -17,7 +18,7 @@ use crate::backup::{repository, restore_paths, wal_archive, write_back};
 use crate::disks::SpaceBudget;
 use crate::failure::JobFailure;
 use crate::job::JobError;
-use crate::leftovers::Leftover;
+use crate::leftovers::{self, Leftover};
 use crate::mounts::{exists, is_directory, resolve_parent};
 use crate::run::JobRun;
 use crate::{time, with_path};
@@ -30,6 +31,7 @@ impl PlannedRestore<'_> {
     pub fn fetch(&self, run: &JobRun<'_>) -> Result<FetchResult, JobError> {
         wal_archive::flush_before_restore(self.backup, &self.snapshot.repository, run);
         run.report_step(RESTORING_STEP);
+        self.paths.iter().try_for_each(remove_abandoned_staging_folders)?;
         self.check_free_space(run)?;
         // The tool reports only the total size, which says nothing about one path among several.
         let expected_bytes = match self.restore_bytes(run) {
@@ -165,6 +167,20 @@ impl PlannedRestore<'_> {
         }
         Ok(Some(fetched))
     }
+}
+
+/// Removes the staging folders of earlier restores to the same target. A host that has failed during a restore
+/// to shared storage may never return to remove its folder.
+fn remove_abandoned_staging_folders(path: &RestoredPath) -> Result<(), String> {
+    let prefix = restore_paths::staging_prefix(&path.target);
+    let Some(parent) = path.staging_folder.parent() else { return Ok(()) };
+    for entry in file::entries(parent) {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with(&prefix) {
+            leftovers::remove(&entry.path())?;
+        }
+    }
+    Ok(())
 }
 
 /// Moves the files of `path` from the staging folder of its group into its own. The parent directories in
