@@ -12,6 +12,7 @@ use palisade_config::Repository;
 use palisade_os::{file, host};
 
 use super::shrink_detection::SizeHistory;
+use super::swap::is_reserved_entry;
 use crate::disks;
 
 /// The maximum number of directories that are watched for becoming empty (SAFE-12).
@@ -90,11 +91,11 @@ fn is_saved(path: &Path, paths: &[PathBuf]) -> bool {
     paths.iter().any(|saved| path.starts_with(saved))
 }
 
-/// Whether a directory has any entry other than `lost+found`. Returns `None` if it cannot be listed, which is
-/// left for the backup tool to report.
+/// Whether a directory has any entry other than `lost+found` and the files that a restore has left. Returns
+/// `None` if it cannot be listed, which is left for the backup tool to report.
 pub(super) fn has_content(path: &Path) -> Option<bool> {
     let first = file::entries(path)
-        .find(|entry| !entry.as_ref().is_ok_and(|entry| entry.file_name() == "lost+found"));
+        .find(|entry| !entry.as_ref().is_ok_and(|entry| is_reserved_entry(&entry.file_name())));
     Some(first.transpose().ok()?.is_some())
 }
 
@@ -115,4 +116,23 @@ pub(super) fn has_file(path: &Path) -> bool {
         pending.extend(file::entries(&path).flatten().map(|entry| entry.path()));
     }
     false
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn files_that_a_restore_has_set_aside_do_not_hide_an_emptied_folder() {
+        let folder = tempfile::tempdir().unwrap();
+        for name in ["lost+found", "before-restore-of-2026-12-24T15:30:00Z", ".palisade-restore-1"] {
+            fs::create_dir(folder.path().join(name)).unwrap();
+        }
+        assert_eq!(has_content(folder.path()), Some(false));
+
+        fs::write(folder.path().join("orders"), "").unwrap();
+        assert_eq!(has_content(folder.path()), Some(true));
+    }
 }
