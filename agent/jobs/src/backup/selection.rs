@@ -110,6 +110,7 @@ pub(super) fn select_for_restore(
             if other_end.is_none()
                 && purpose == RestorePurpose::ReplaceLiveData
                 && filter.repository.is_none()
+                && !tool.has_newest_wal(run)
             {
                 return Err(format!(
                     "{other_location} may have newer writes than {location}, but its WAL cannot be listed. To restore without it, add --repository {location}. In a plan, run that restore by hand, and then skip the step"

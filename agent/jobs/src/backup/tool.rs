@@ -338,6 +338,11 @@ pub(super) trait RepositoryTool {
         None
     }
 
+    /// Whether this repository is known to have the last WAL segment that the live database has finished.
+    fn has_newest_wal(&self, _: &JobRun<'_>) -> bool {
+        false
+    }
+
     /// Returns the ids of the backups that point-in-time recovery needs to cover the configured period.
     fn backups_needed_for_wal(&self, _: &JobRun<'_>) -> Result<Vec<String>, JobError> {
         Ok(Vec::new())

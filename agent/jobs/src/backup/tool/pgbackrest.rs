@@ -266,6 +266,10 @@ impl RepositoryTool for PgBackRest<'_> {
         info.archive.iter().find(|archive| archive.database.id == info.current_database_id())?.max.clone()
     }
 
+    fn has_newest_wal(&self, run: &JobRun<'_>) -> bool {
+        self.history_ends_with_live_wal(None, run)
+    }
+
     fn set_marks(
         &self,
         snapshots: &[BackupSnapshot],

@@ -153,6 +153,23 @@ impl PgBackRest<'_> {
         })
     }
 
+    /// Returns the name of the last segment that the database has finished, whether it is running or not.
+    /// Returns `None` if that is unknown. Only the last primary knows it, because a standby may be behind.
+    pub(super) fn last_finished_segment(&self) -> Option<String> {
+        let status = crate::agent::status().ok()?;
+        let replication = status.workload_named(self.backup.workload.as_deref()?)?.replication.as_ref()?;
+        if replication.last_primary.as_ref() != Some(&status.host) {
+            return None;
+        }
+
+        let status_folder = self.database.data_folder().ok()?.join("pg_wal/archive_status");
+        let names = file::list_names(&status_folder).ok()?;
+        let files =
+            names.iter().filter_map(|name| name.strip_suffix(".done").or(name.strip_suffix(".ready")));
+        // The names of history files, backup labels and partial segments have an extension.
+        files.filter(|name| !name.contains('.')).max().map(str::to_owned)
+    }
+
     /// Makes the live server archive all of its WAL so far, and waits until it has done so.
     pub(in crate::backup) fn switch_wal(&self, run: &JobRun<'_>) -> Result<(), JobError> {
         const FAILED_COUNT_QUERY: &str = "select failed_count from pg_stat_archiver";

@@ -309,12 +309,12 @@ impl PgBackRest<'_> {
     /// Whether data that ends too early is rejected in favour of the `other` repository.
     ///
     /// When replacing the live data, this repository defers unless the other one is known to have no later
-    /// WAL. For a separate copy, only the first repository defers, and only if the second is known to have
+    /// WAL, either from its own listing or from the live database. For a separate copy, only the first repository defers, and only if the second is known to have
     /// later WAL.
     fn should_defer_to(&self, other: &Self, fetch: &FetchRequest<'_>, run: &JobRun<'_>) -> bool {
         // The other repository is queried first, because the WAL of a running database grows in the meantime.
         let Ok(other_end) = other.last_segment(fetch.point_in_time, &JobRun::for_quick_queries()) else {
-            return replaces_live_data(fetch);
+            return replaces_live_data(fetch) && !self.history_ends_with_live_wal(fetch.point_in_time, run);
         };
         let other_has_more = other_end > self.last_segment(fetch.point_in_time, run).ok().flatten();
         let first = self.backup.settings.repositories.first();
@@ -322,8 +322,19 @@ impl PgBackRest<'_> {
         other_has_more && (replaces_live_data(fetch) || is_first)
     }
 
-    /// Returns this repository's last segment in the history of the given time. Timelines of later restores
-    /// are ignored.
+    /// Whether the history of `target_time` in this repository ends with the last segment that the live
+    /// database has finished. No other repository can have later WAL then. A failed reading proves nothing.
+    pub(super) fn history_ends_with_live_wal(
+        &self,
+        target_time: Option<SystemTime>,
+        run: &JobRun<'_>,
+    ) -> bool {
+        let Ok(Some(archived)) = self.last_segment(target_time, run) else { return false };
+        self.last_finished_segment() == Some(archived)
+    }
+
+    /// Returns the name of this repository's last segment in the history of the given time. Timelines of later
+    /// restores are ignored.
     ///
     /// The results compare by timeline before position. That is intended: a repository that has missed the
     /// new timeline of an earlier restore may have a higher position, but only in WAL that the restore has
@@ -332,13 +343,14 @@ impl PgBackRest<'_> {
         &self,
         target_time: Option<SystemTime>,
         run: &JobRun<'_>,
-    ) -> Result<Option<WalPoint>, JobError> {
+    ) -> Result<Option<String>, JobError> {
         let info = self.info(run)?;
         let archive = ArchivedWal::list(self, &info, info.current_database_id(), run)?.with_timelines(run)?;
         let history = archive.timelines.history_at(target_time.map(time::unix_seconds), archive.segment_size);
+        let size = archive.segment_size;
         Ok(archive
             .last_segment_start(&history)
-            .map(|position| history.segment(position, archive.segment_size)))
+            .map(|position| size.segment_name(history.segment(position, size))))
     }
 }
 
