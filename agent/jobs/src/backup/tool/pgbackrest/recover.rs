@@ -36,11 +36,13 @@ struct ReplayOutcome {
     gap_reason: Option<JobFailure>,
     /// Set if the replay has gone too far, and has to be repeated with this target.
     earlier_target: Option<RecoveryTarget>,
+    /// Tells the operator between which commits a recovery to a given time has stopped.
+    stop_notice: Option<String>,
 }
 
 impl ReplayOutcome {
     fn new(reached_time: SystemTime, gap_reason: Option<JobFailure>) -> Self {
-        Self { reached_time, gap_reason, earlier_target: None }
+        Self { reached_time, gap_reason, earlier_target: None, stop_notice: None }
     }
 }
 
@@ -93,7 +95,7 @@ impl PgBackRest<'_> {
         leftovers::remove(&data_folder.join(REPLICA_FILE))?;
         leftovers::remove(&data_folder.join(palisade_postgres::files::WAL_POSITIONS_FILE))?;
 
-        let mut hints: Vec<String> = Vec::new();
+        let mut hints = Vec::from_iter(outcome.stop_notice);
         if replaces_live_data(fetch) {
             hints.extend(scratch.stage_tablespaces(run)?);
             hints.extend(backup.link.iter().flatten().map(|link| {
@@ -216,8 +218,10 @@ impl PgBackRest<'_> {
                     Self::check_early_end_is_tolerated(doubt, fetch)?;
                 }
 
-                let reached_time = if doubt.is_some() { reached_time } else { target_time };
-                let mut outcome = ReplayOutcome::new(reached_time, doubt);
+                let data_time = if doubt.is_some() { reached_time } else { target_time };
+                let mut outcome = ReplayOutcome::new(data_time, doubt);
+                outcome.stop_notice =
+                    replay.first_skipped_commit_time.map(|skipped| describe_stop(reached_time, skipped));
                 if !replay.half_dropped_databases.is_empty() {
                     let last =
                         supplier.last_transaction_end(end.position, position, target_time, scratch, run)?;
@@ -507,6 +511,16 @@ fn describe_gap(
     Some(failure.map_message(|reason| {
         format!("the WAL has a gap, so the restored data ends at {until}: {reason}. {hint}")
     }))
+}
+
+/// Names the commits between which a recovery has stopped. A clock that is slightly ahead leaves no trace in
+/// the WAL, so only the operator can tell whether this is the intended point.
+fn describe_stop(last_commit_time: SystemTime, skipped_time: SystemTime) -> String {
+    let last = humantime::format_rfc3339_millis(last_commit_time);
+    let skipped = humantime::format_rfc3339_millis(skipped_time);
+    format!(
+        "By the database's clock, the restored writes end at {last}, and the omitted ones begin at {skipped}"
+    )
 }
 
 /// Returns a warning if the restored data has a database that was being dropped.
