@@ -241,6 +241,9 @@ impl Engine {
             {
                 return;
             }
+            if self.must_flush_before_leaving() && !self.poll_flush() {
+                return;
+            }
             self.mark_all_uncontrolled_workloads_stopped();
             self.give_up_membership();
         }
