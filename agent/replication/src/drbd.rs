@@ -392,7 +392,7 @@ impl ReplicaStore for DrbdReplica {
                     // Never clear the flag here. Further sync sets may be stored between the operator's
                     // decision and the promotion that needs the flag.
                     self.is_loss_accepted |= sync_set.generations.iter().any(is_new);
-                    self.clear_followed_marker()?;
+                    self.clear_acknowledged_writes_marker()?;
                 }
                 self.write_replica_file(&ReplicaFile { sync_set: sync_set.clone(), ..file })?;
                 agent.report(ReplicaReport::SyncSetStored(sync_set));
@@ -450,6 +450,7 @@ impl ReplicaStore for DrbdReplica {
         // An outdated disk gets this far only if an operator has accepted the loss, so force it.
         self.promotion = Some(DrbdPromotion::begin(&self.resource, state.disk == DiskState::Outdated));
         self.followed_host = None;
+        self.details.problem = None;
         self.peer_progress.last_report = None;
         self.update_fence_answer(true);
         Ok(())

@@ -20,8 +20,10 @@ use crate::files::{with_path, write_if_changed};
 use crate::replica_file::ReplicaFile;
 
 const REPLICAS_FOLDER: &str = "/var/lib/palisade/copies";
-/// This file exists if the disk has been a fully synchronised standby since this host was last the primary.
-const HAS_FOLLOWED_MARKER: &str = "has-followed";
+/// This file exists if writes that only this disk has may have been acknowledged. That is so if the disk has
+/// been a fully synchronised standby since this host was last the primary, or if the data was replaced on the
+/// other host while this one was away.
+const ACKNOWLEDGED_WRITES_MARKER: &str = "has-followed";
 
 impl DrbdReplica {
     /// Returns the folder for the replica file of the current disks.
@@ -198,20 +200,24 @@ impl DrbdReplica {
         if file.state == ReplicaState::Partial {
             self.write_replica_file(&ReplicaFile::new(file.host, ReplicaState::Usable, SyncSet::default()))?;
         }
-        write_if_changed(&self.attached_folder()?.join(HAS_FOLLOWED_MARKER), "", 0o600)
+        self.mark_acknowledged_writes()
     }
 
-    /// Removes [`HAS_FOLLOWED_MARKER`] before this host becomes the primary. The next write of the replica
+    pub(super) fn mark_acknowledged_writes(&self) -> Result<(), String> {
+        write_if_changed(&self.attached_folder()?.join(ACKNOWLEDGED_WRITES_MARKER), "", 0o600)
+    }
+
+    /// Removes [`ACKNOWLEDGED_WRITES_MARKER`] before this host becomes the primary. The next write of the replica
     /// file makes the removal durable.
-    pub(super) fn clear_followed_marker(&self) -> Result<(), String> {
-        let path = self.attached_folder()?.join(HAS_FOLLOWED_MARKER);
+    pub(super) fn clear_acknowledged_writes_marker(&self) -> Result<(), String> {
+        let path = self.attached_folder()?.join(ACKNOWLEDGED_WRITES_MARKER);
         PrivateFiles.remove(&path).map_err(with_path(&path))
     }
 
-    /// Whether every write on this disk came from a primary on another host. Such writes were acknowledged to
-    /// clients, so only an operator may discard them.
-    pub(super) fn has_only_replicated_writes(&self) -> Result<bool, String> {
-        let path = self.attached_folder()?.join(HAS_FOLLOWED_MARKER);
+    /// Whether writes that only this disk has may have been acknowledged to clients. Only an operator may
+    /// discard such writes.
+    pub(super) fn has_acknowledged_writes(&self) -> Result<bool, String> {
+        let path = self.attached_folder()?.join(ACKNOWLEDGED_WRITES_MARKER);
         path.try_exists().map_err(with_path(&path))
     }
 }

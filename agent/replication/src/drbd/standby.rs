@@ -73,11 +73,10 @@ impl DrbdReplica {
             return self.request_discard(agent);
         }
 
+        // SAFE-14: the stored sync set stays, because it tells the agent whether this disk has writes that
+        // must be kept. Connecting loses nothing, because DRBD refuses to overwrite writes that the primary
+        // lacks.
         self.has_tried_connecting = true;
-        // The primary has dropped this replica from its sync set. Once connected, DRBD may overwrite the
-        // disk, so the stored sync set must be cleared first.
-        let file = self.read_replica_file()?;
-        self.write_replica_file(&ReplicaFile { sync_set: SyncSet::default(), ..file })?;
         self.resource.run_drbdadm(&["connect"]).map(drop)
     }
 
@@ -85,13 +84,13 @@ impl DrbdReplica {
     /// asks the operator instead.
     pub(super) fn request_discard(&mut self, agent: &AgentLink) -> Result<(), String> {
         self.discardable_writes =
-            DiscardableWrites::check(self.is_rebuild_ordered, || self.has_only_replicated_writes())?;
+            DiscardableWrites::check(self.is_rebuild_ordered, || self.has_acknowledged_writes())?;
         if self.discardable_writes.is_some() {
             agent.report(ReplicaReport::CannotFollow);
         } else {
             let (_, primary_name) = self.peer_host()?;
             self.details.problem = Some(format!(
-                "DRBD refuses to synchronise this disk. See `dmesg` for the reason. The disk may have acknowledged writes that {primary_name} lacks, if the disk of {primary_name} has failed or was restored from a snapshot. Save them if you need them, and then rebuild this replica with `palisade replica rebuild`"
+                "DRBD refuses to synchronise this disk. See `dmesg` for the reason. The disk may have acknowledged writes that {primary_name} lacks, if their loss was accepted, a backup was restored, or the disk of {primary_name} has failed or was restored from a snapshot. Save them if you need them, and then rebuild this replica with `palisade replica rebuild`"
             ));
             self.has_tried_connecting = false;
             self.next_attempt_at = Instant::now() + REFUSAL_RETRY_INTERVAL;
@@ -103,16 +102,13 @@ impl DrbdReplica {
     /// `keeps_old_replica`, the writes may be valuable, so that step is left to the operator.
     pub(super) fn reinitialise(&mut self, keeps_old_replica: bool) -> Result<(), String> {
         let Some(writes) = self.discardable_writes.take() else { return Ok(()) };
-        let name = &self.resource.name;
-        let connect_command = format!("`drbdadm connect --discard-my-data {name}`");
-        if keeps_old_replica {
-            self.details.problem = Some(format!(
-                "this disk has writes that no other host has, because their loss was accepted or a backup was restored. Save them if you need them, and then run {connect_command}"
-            ));
-            return Ok(());
+        if keeps_old_replica && !self.is_rebuild_ordered {
+            // With this marker, the next poll asks the operator instead of the agent.
+            return self.mark_acknowledged_writes();
         }
 
         if self.was_reinitialised && !self.is_rebuild_ordered {
+            let name = &self.resource.name;
             self.details.problem = Some(format!(
                 "DRBD refuses to synchronise this disk. See `dmesg` for the reason. If its data is unrelated to the primary's, replace all of it with \
                  `drbdadm down {name}`, `drbdadm create-md {name}` and `drbdadm up {name}`"
