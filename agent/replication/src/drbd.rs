@@ -68,6 +68,8 @@ pub(crate) struct DrbdReplica {
     /// list.
     writes_wait_for: Option<Vec<HostId>>,
     config_check: Option<ConfigCheck>,
+    /// Whether the last check of the configuration failed, so that the kernel may still use unsafe settings.
+    was_config_rejected: bool,
     /// The sequence number of a `WaitForStandbys` order, which is confirmed once the peer is in sync.
     pending_wait_order: Option<u64>,
     /// The host and sequence number of an `AwaitCatchUp` order, which is confirmed once the peer is in sync.
@@ -144,6 +146,7 @@ impl DrbdReplica {
             is_listening: false,
             writes_wait_for: None,
             config_check: None,
+            was_config_rejected: false,
             pending_wait_order: None,
             pending_catch_up_order: None,
             promotion: None,
@@ -188,9 +191,18 @@ impl DrbdReplica {
             return check.result.clone();
         }
 
-        let result = self.resource.check_config();
+        let result = self.resource.check_config().and_then(|()| self.apply_corrected_config());
+        self.was_config_rejected = result.is_err();
         self.config_check = Some(ConfigCheck { checked_at: now, result: result.clone() });
         result
+    }
+
+    /// SAFE-13: a resource that is up keeps its unsafe settings when the administrator corrects the file.
+    fn apply_corrected_config(&self) -> Result<(), String> {
+        if self.was_config_rejected && self.resource.state()?.is_some() {
+            self.resource.apply_settings()?;
+        }
+        Ok(())
     }
 
     fn settings(&self) -> Result<&ReplicaSettings, String> {
