@@ -19,6 +19,7 @@ mod settings;
 pub(crate) mod shared_process;
 mod standby;
 mod state;
+mod volumes;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -535,7 +536,7 @@ impl ReplicaStore for DrbdReplica {
         }
 
         self.next_full_poll_at = now + FULL_POLL_INTERVAL;
-        if self.resource.reload_if_volume_added() && self.replica_file_folder.is_some() {
+        if self.resource.follow_volume_changes(since)? && self.replica_file_folder.is_some() {
             self.replica_file_folder = Some(self.state_folder()?);
             return Ok(());
         }

@@ -5,6 +5,7 @@
 //! the agent's state directory, in a folder named after the IDs of the disks. A replaced disk therefore never
 //! inherits the state of its predecessor. See also `witness/proto/PROTOCOL.md`, "Copies", rule 9.
 
+use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -14,6 +15,7 @@ use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles, rename_no_replace}
 use palisade_os::file;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
+use super::volumes::are_disks_added_or_removed;
 use super::{DrbdReplica, RETRY_INTERVAL};
 use crate::agent_link::AgentLink;
 use crate::files::{with_path, write_if_changed};
@@ -28,18 +30,14 @@ const ACKNOWLEDGED_WRITES_MARKER: &str = "has-followed";
 impl DrbdReplica {
     /// Returns the folder for the replica file of the current disks.
     ///
-    /// When a volume is added, the existing folder is renamed, so that the resource keeps its state. DRBD
-    /// itself tracks whether the new volume is complete.
+    /// When volumes are added or removed, the existing folder is renamed, so that the resource keeps its
+    /// state. DRBD itself tracks whether a new volume is complete.
     pub(super) fn state_folder(&self) -> Result<PathBuf, String> {
-        let folder_for =
-            |disks: &str| Path::new(REPLICAS_FOLDER).join(format!("drbd-{}-{disks}", self.resource.name));
         let disk_ids = self.resource.disk_ids()?;
-        let folder = folder_for(&disk_ids);
-
-        let previous_folder = disk_ids.rsplit_once('-').map(|(all_but_last, _)| folder_for(all_but_last));
-        if let Some(previous_folder) = previous_folder
-            && file::exists(&previous_folder)?
-            && !file::exists(&folder)?
+        let folder = Path::new(REPLICAS_FOLDER).join(format!("drbd-{}-{disk_ids}", self.resource.name));
+        if !file::exists(&folder)?
+            && let Some(previous_folder) =
+                self.newest_state_folder(|before| are_disks_added_or_removed(before, &disk_ids))?
         {
             rename_no_replace(&previous_folder, &folder)
                 .and_then(|()| file::sync_folder(Path::new(REPLICAS_FOLDER)))
@@ -122,7 +120,11 @@ impl DrbdReplica {
     /// Updates the replica file when the primary's disk fails, and when it is back in sync.
     pub(super) fn poll_disk(&mut self, state: ResourceState, agent: &AgentLink) -> Result<(), String> {
         if state.disk == DiskState::Absent {
-            self.replica_file_folder = self.replica_file_folder.take().or_else(|| self.newest_state_folder());
+            // The ID of a failed disk cannot be read. The newest folder belongs to the disk with which this
+            // host became the primary. Errors are ignored, because that folder may be on failed hardware too,
+            // and the disk failure must be reported anyway. The next poll tries again.
+            let newest_folder = || self.newest_state_folder(|_| true).ok().flatten();
+            self.replica_file_folder = self.replica_file_folder.clone().or_else(newest_folder);
         } else if self.last_state.is_none_or(|last| last.disk == DiskState::Absent) {
             // The disk has just been attached, and may be a replacement.
             self.replica_file_folder = Some(self.state_folder()?);
@@ -167,21 +169,17 @@ impl DrbdReplica {
         }
     }
 
-    /// Finds the state folder of a failed disk, whose ID cannot be read. The most recently modified folder of
-    /// this resource belongs to the disk with which this host became the primary.
-    fn newest_state_folder(&self) -> Option<PathBuf> {
+    /// Returns the most recently modified state folder of this resource whose disk IDs satisfy `matches`.
+    fn newest_state_folder(&self, matches: impl Fn(&str) -> bool) -> Result<Option<PathBuf>, String> {
         let prefix = format!("drbd-{}-", self.resource.name);
-        let belongs_to_resource = |name: &str| {
-            name.strip_prefix(&prefix).is_some_and(|disks| disks.split('-').all(super::resource::is_disk_id))
+        let is_candidate = |name: &str| {
+            name.strip_prefix(&prefix)
+                .is_some_and(|disks| disks.split('-').all(super::resource::is_disk_id) && matches(disks))
         };
-        // Errors are ignored, because this folder may be on failed hardware too, and the disk failure must be
-        // reported anyway. The next poll tries again.
-        let folders: Vec<_> = file::entries(REPLICAS_FOLDER.as_ref()).collect::<Result<_, _>>().ok()?;
-        let resource_folders =
-            folders.into_iter().filter(|entry| entry.file_name().to_str().is_some_and(belongs_to_resource));
-        resource_folders
-            .max_by_key(|entry| entry.metadata().and_then(|folder| folder.modified()).ok())
-            .map(|entry| entry.path())
+        let folders = file::list(Path::new(REPLICAS_FOLDER))?.into_iter();
+        let candidates =
+            folders.filter(|path| path.file_name().and_then(OsStr::to_str).is_some_and(is_candidate));
+        Ok(candidates.max_by_key(|path| path.metadata().and_then(|folder| folder.modified()).ok()))
     }
 
     /// Changes the recorded state to `to` if it is currently `from`.

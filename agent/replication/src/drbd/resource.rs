@@ -6,13 +6,12 @@
 use std::cell::OnceCell;
 use std::net::{SocketAddr, TcpListener};
 use std::process::Command;
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use palisade_drbd::{ResourceState, VolumeStates, messages};
 use palisade_os::program::{self, ProgramError, ProgramErrorKind, TimeLimit};
 
-use super::settings;
-use super::state;
+use super::{settings, state, volumes};
 
 /// No time limit applies, because a promotion waits until the peer is fenced, and `drbdadm` has its own
 /// timeouts.
@@ -23,35 +22,44 @@ const TIME_LIMIT: TimeLimit = TimeLimit::Unlimited;
 pub(super) struct DrbdResource {
     pub(super) name: String,
     minors: OnceCell<Vec<u32>>,
-    /// The modification time of `/etc/drbd.d` when it was last checked.
-    config_modified_at: Option<SystemTime>,
+    /// The minor numbers in the configuration, which differ from `minors` while volumes are added or removed.
+    configured_minors: Option<Vec<u32>>,
+    /// The modification time of `/etc/drbd.d` and the number of disks that DRBD has attached, as of the
+    /// last reading of `configured_minors`.
+    configured_as_of: Option<(Option<SystemTime>, usize)>,
 }
 
 impl DrbdResource {
     pub(super) fn new(name: &str) -> Self {
-        Self { name: name.to_owned(), minors: OnceCell::new(), config_modified_at: None }
+        Self {
+            name: name.to_owned(),
+            minors: OnceCell::new(),
+            configured_minors: None,
+            configured_as_of: None,
+        }
     }
 
-    /// Picks up a volume that was added to the configuration, for example by `palisade guest add-disk`.
-    /// Returns whether there was one.
-    pub(super) fn reload_if_volume_added(&mut self) -> bool {
+    /// Picks up volumes that were added or removed, by hand or by `palisade guest add-disk`. Returns whether
+    /// there were any. The kernel's state is read at or after `since`.
+    pub(super) fn follow_volume_changes(&mut self, since: Instant) -> Result<bool, String> {
         let modified_at = std::fs::metadata("/etc/drbd.d").and_then(|folder| folder.modified()).ok();
-        if modified_at == self.config_modified_at {
-            return false;
+        let (_, disk_count) = state::with_volumes_since(since, volumes::count_attached)?;
+        if self.configured_as_of.replace((modified_at, disk_count)) != Some((modified_at, disk_count)) {
+            // A file that is being edited may be invalid. The known volumes then remain in use.
+            self.configured_minors = self.read_configured_minors().ok();
         }
-        self.config_modified_at = modified_at;
-        let Some(old_minors) = self.minors.get() else { return false };
 
-        let reloaded = Self { config_modified_at: modified_at, ..Self::new(&self.name) };
-        let has_new_volume = reloaded
-            .minors()
-            .is_ok_and(|minors| minors.len() > old_minors.len() && minors.starts_with(old_minors));
-        // A volume that the kernel does not have yet would make the whole resource look stopped.
-        if has_new_volume && reloaded.state().is_ok_and(|state| state.is_some()) {
-            *self = reloaded;
-            return true;
+        let managed = self.minors()?;
+        let Some(configured) = self.configured_minors.clone().filter(|minors| minors != managed) else {
+            return Ok(false);
+        };
+        let (_, is_complete) = state::with_volumes_since(since, |kernel| {
+            volumes::is_change_complete(managed, &configured, kernel)
+        })?;
+        if is_complete {
+            self.minors = configured.into();
         }
-        false
+        Ok(is_complete)
     }
 
     /// Returns the minor numbers of the resource's volumes on this host. The result is cached.
@@ -59,6 +67,11 @@ impl DrbdResource {
         if let Some(minors) = self.minors.get() {
             return Ok(minors);
         }
+        let minors = self.read_configured_minors()?;
+        Ok(self.minors.get_or_init(|| minors))
+    }
+
+    fn read_configured_minors(&self) -> Result<Vec<u32>, String> {
         let output = self.run_drbdadm(&["sh-minor"])?;
         let minors: Vec<u32> = output.lines().filter_map(|line| line.trim().parse().ok()).collect();
         if minors.is_empty() {
@@ -67,7 +80,7 @@ impl DrbdResource {
                 "DRBD resource {name} has no volume on this host. See `drbdadm dump {name}`"
             ));
         }
-        Ok(self.minors.get_or_init(|| minors))
+        Ok(minors)
     }
 
     pub(super) fn state(&self) -> Result<Option<ResourceState>, String> {

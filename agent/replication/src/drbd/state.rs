@@ -19,13 +19,22 @@ pub(super) fn read(minors: &[u32]) -> Result<Option<ResourceState>, String> {
 
 /// Returns a reading that was taken at or after `since`, together with its time.
 pub(super) fn read_since(minors: &[u32], since: Instant) -> Result<(Instant, Option<ResourceState>), String> {
+    with_volumes_since(since, |volumes| volumes.combined_state(minors))
+}
+
+/// Applies `query` to a reading of all volumes that was taken at or after `since`. Returns the time of the
+/// reading and the result.
+pub(super) fn with_volumes_since<T>(
+    since: Instant,
+    query: impl FnOnce(&VolumeStates) -> T,
+) -> Result<(Instant, T), String> {
     static LAST_READING: Mutex<Option<(Instant, VolumeStates)>> = Mutex::new(None);
     let mut last = lock(&LAST_READING);
     let (read_at, volumes) = match &mut *last {
         Some(reading) if reading.0 >= since => reading,
         stale => stale.insert((Instant::now(), VolumeStates::read()?)),
     };
-    Ok((*read_at, volumes.combined_state(minors)))
+    Ok((*read_at, query(volumes)))
 }
 
 /// Whether a reading shows a resource as primary. An error means that this is unknown, and must not be
