@@ -165,9 +165,8 @@ impl DrbdResource {
     pub(super) fn apply_settings(&self) -> Result<(), String> {
         let changes = self.run_drbdadm(&["--dry-run", "adjust"])?;
         for line in changes.lines().filter(|line| line.contains("-options ")) {
-            let mut words = line.split_whitespace();
-            let Some(program) = words.next() else { continue };
-            program::stdout(Command::new(program).args(words), TIME_LIMIT)?;
+            // The line names `drbdsetup-84`, which is not in the search path. `drbdsetup` executes it.
+            program::stdout(Command::new("drbdsetup").args(split_command(line).iter().skip(1)), TIME_LIMIT)?;
         }
         Ok(())
     }
@@ -225,6 +224,23 @@ impl DrbdResource {
             || self.minors().is_ok_and(|minors| minors.iter().any(|minor| state::is_writing(*minor)));
         state.awaits_peer && (!state.is_verifying || (!state.awaits_disk && has_write_in_flight()))
     }
+}
+
+/// Splits a line of a dry run into words. A backslash quotes the next character, such as a space in a secret.
+fn split_command(line: &str) -> Vec<String> {
+    let mut words = Vec::new();
+    let mut word = String::new();
+    let mut characters = line.chars();
+    while let Some(character) = characters.next() {
+        match character {
+            '\\' => word.extend(characters.next()),
+            ' ' => words.push(std::mem::take(&mut word)),
+            _ => word.push(character),
+        }
+    }
+    words.push(word);
+    words.retain(|word| !word.is_empty());
+    words
 }
 
 /// Returns the first address in a command such as `drbdsetup-84 connect shop ipv4:10.0.0.1:7789
