@@ -4,6 +4,7 @@
 //! The *keeper* is the Palisade process that manages the DRBD resources of a host. Hosts have the indexes 0
 //! and 1, so `1 - host` is the other host.
 
+pub(super) mod administration;
 pub(super) mod disks;
 pub(super) mod guest;
 pub(super) mod guest_add;

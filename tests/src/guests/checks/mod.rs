@@ -163,6 +163,12 @@ const CHECKS: &[Check] = &[
         run: drbd::disks::check,
     },
     Check {
+        name: "drbd-by-hand",
+        label: (Release, &[Drbd], Heavy),
+        description: "an administrator corrects an unsafe DRBD setting, adds and removes a volume, and accepts a loss, after which the old primary keeps its writes",
+        run: drbd::administration::check,
+    },
+    Check {
         name: "drbd-keeper",
         label: (Release, &[Drbd], Heavy),
         description: "a host that has allowed two primaries is lost and connects again, a refused standby tries again, and a keeper that hangs is killed",

@@ -13,7 +13,7 @@ use crate::lab::error::{Context, Result};
 const NO_IO_ERRORS_COMMAND: &str = "! dmesg | grep 'neither local nor remote'";
 /// Succeeds if DRBD has refused to connect the standby and the keeper has kept the standby's data. The alarm
 /// `copy_failed` has several causes, and its message suggests a rebuild only in this case.
-const AWAITS_REBUILD_COMMAND: &str = "palisade status --json >/tmp/status && grep -qw copy_failed /tmp/status && \
+pub(super) const AWAITS_REBUILD_COMMAND: &str = "palisade status --json >/tmp/status && grep -qw copy_failed /tmp/status && \
     grep -q 'palisade replica rebuild' /tmp/status && grep -q cs:StandAlone /proc/drbd";
 
 pub(super) fn status_contains_command(text: &str) -> String {

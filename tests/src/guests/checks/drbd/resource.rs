@@ -17,9 +17,7 @@ const RESOURCE_CONFIG: &str = "resource shop {
     disk { fencing resource-and-stonith; c-min-rate 30M; }
     handlers { fence-peer \"/opt/palisade drbd-fence-peer\"; }
     net { verify-alg crc32c; }
-    device /dev/drbd0 minor 0;
-    disk /dev/vda;
-    meta-disk internal;
+    volume 0 { device /dev/drbd0 minor 0; disk /dev/vda; meta-disk internal; }
     on a { address 10.77.1.1:7789; }
     on b { address 10.77.1.2:7789; }
 }
