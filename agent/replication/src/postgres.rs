@@ -243,13 +243,11 @@ impl ReplicaStore for PostgresReplica {
 
     fn hand_over(&mut self, agent: &AgentLink) -> Result<(), String> {
         let Some(keeper) = &mut self.keeper else { return self.demote() };
-        let last_wal_end = keeper.primary.as_ref().map(PrimaryWatch::last_wal_end);
+        let was_primary = keeper.primary.is_some();
         keeper.demote()?;
         // Reading the end of the WAL from a hung disk would block.
-        if let Some(last_wal_end) = last_wal_end
-            && keeper.hung_disk.is_none()
-        {
-            for host in keeper.standbys_lacking_wal(last_wal_end, agent) {
+        if was_primary && keeper.hung_disk.is_none() {
+            for host in keeper.standbys_lacking_wal(agent) {
                 eprintln!("the standby on {} has not confirmed the last WAL", keeper.host_name(host));
                 agent.report(ReplicaReport::StandbyMissedLastWrites(host));
             }

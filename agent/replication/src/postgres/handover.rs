@@ -22,16 +22,11 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl PostgresKeeper {
     /// Returns the synchronous standbys that are not known to have all WAL of the stopped server.
-    /// `last_wal_end` stands in for the shutdown checkpoint if the server has not written one.
-    pub(super) fn standbys_lacking_wal(
-        &self,
-        last_wal_end: Option<WalPosition>,
-        agent: &AgentLink,
-    ) -> Vec<HostId> {
-        let wal_end = match (self.server.stopped_data(), last_wal_end) {
-            (StoppedData::StoppedPrimary(wal_end), _) | (_, Some(wal_end)) => wal_end,
-            (_, None) => return Vec::new(),
-        };
+    ///
+    /// Returns none if the server has not shut down cleanly. It may then be unable to start again, for example
+    /// on a full disk, so a standby must remain free to take over as in a failover.
+    pub(super) fn standbys_lacking_wal(&self, agent: &AgentLink) -> Vec<HostId> {
+        let StoppedData::StoppedPrimary(wal_end) = self.server.stopped_data() else { return Vec::new() };
         let is_complete = |position: &WalPosition| {
             position.system_identifier == wal_end.system_identifier && !position.is_before(&wal_end)
         };

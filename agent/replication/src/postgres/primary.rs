@@ -139,12 +139,6 @@ impl PrimaryWatch {
         self.role_fingerprint = None;
     }
 
-    /// Returns the end of the WAL at the last reading.
-    pub(super) fn last_wal_end(&self) -> Option<WalPosition> {
-        let reading = &self.last_reading.as_ref()?.reading;
-        Some(WalPosition { lsn: reading.wal_end.0, ..reading.first_wal_end.clone() })
-    }
-
     pub(super) fn handle_new_settings(&mut self) {
         self.is_reading_reusable = false;
         // Commit a write, because an idle server releases the sessions that wait for a standby only at its
