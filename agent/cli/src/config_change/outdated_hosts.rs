@@ -1,6 +1,6 @@
 //! Handles hosts that miss a configuration change because they are powered off.
 //!
-//! A change that is pushed without all hosts increments the setting `revision`, which is part of the
+//! A change that is pushed without all hosts raises the setting `revision`, which is part of the
 //! configuration's digest. A host with the old digest can neither join the cluster nor start workloads, even
 //! if only a password file has changed. When that host is back, the background job `outdated-hosts` sends it
 //! the current files.
@@ -11,6 +11,7 @@ use std::path::Path;
 use palisade_agent::run::active_config;
 use palisade_client::AGENT_SOCKET;
 use palisade_config::{Cluster, ConfigEditor};
+use palisade_os::time::unix_now;
 
 use super::push::{bundle_files, distribute, files_to_send};
 use crate::agent_socket;
@@ -44,7 +45,7 @@ pub(crate) fn with_next_revision<'a>(
     // `text` may be an older copy, for example from version control. Its revision is raised to the local one,
     // because the revision must never decrease.
     let next_revision =
-        if hosts.absent_hosts().is_empty() { local_revision } else { local_revision.wrapping_add(1) };
+        if hosts.absent_hosts().is_empty() { local_revision } else { raise_revision(local_revision) };
     if next_revision == cluster.revision {
         return Ok(text.into());
     }
@@ -54,6 +55,15 @@ pub(crate) fn with_next_revision<'a>(
     })?;
     editor.set_revision(next_revision);
     Ok(editor.edited_text().into_bytes().into())
+}
+
+/// Returns a revision above `current`.
+///
+/// An absent host may have changes that this one has missed. A counter could then repeat that host's revision
+/// or stay below it, and the older files would win. So the number comes from the clock, unless that is behind.
+fn raise_revision(current: u32) -> u32 {
+    let now_s = u32::try_from(unix_now().as_secs()).unwrap_or(0);
+    now_s.max(current.wrapping_add(1))
 }
 
 /// Returns the revision of a host's `cluster.toml`, or `None` if the host has no valid configuration of this
