@@ -413,11 +413,11 @@ impl CommandDriver {
 
     /// Whether the started marker exists. If so, a failed part gets a normal stop with its full timeout
     /// rather than a kill.
-    fn was_started(&self) -> bool {
+    pub(super) fn was_started(&self) -> bool {
         self.conventions.started_variable.is_some() && self.started_marker().exists()
     }
 
-    fn remove_started_marker(&self) {
+    pub(super) fn remove_started_marker(&self) {
         if let Err(error) = PrivateFiles.remove(&self.started_marker()) {
             tracing::warn!(path = %self.started_marker().display(), %error, "cannot record that a workload has stopped");
         }

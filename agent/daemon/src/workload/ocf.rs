@@ -6,6 +6,7 @@
 //! from the resource agent's metadata.
 
 mod check;
+mod dns;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,6 +22,7 @@ use super::driver::{
 use super::process::{self, EnvVar, ProgramSpec};
 use super::unit::mount_users;
 use super::{Autostart, ObservedState, PartSpec};
+use dns::DnsServer;
 
 pub use check::{OcfCheckError, check};
 
@@ -67,6 +69,7 @@ struct OcfDriver {
     unforced_mount: Option<String>,
     /// Whether that file system has stayed mounted after the last stop.
     is_mount_busy: AtomicBool,
+    dns_server: Option<DnsServer>,
     shared: Arc<SharedDriverState>,
 }
 
@@ -76,6 +79,7 @@ impl PartSettings for part::Ocf {
         let argv = ["start", "stop", "monitor"].map(|action| vec![program.clone(), action.to_owned()]);
         let fallback_timeouts = context.timeouts();
         let name = instance_name(context.workload_name, context.index);
+        let dns_server = DnsServer::of(self, &context);
         let command = CommandDriver::new(
             context.shared.clone(),
             context.part_tag,
@@ -94,6 +98,7 @@ impl PartSettings for part::Ocf {
             was_polled: false.into(),
             unforced_mount: unforced_mount(self),
             is_mount_busy: false.into(),
+            dns_server,
             shared: context.shared.clone(),
         })
     }
@@ -117,6 +122,10 @@ impl PartBackend for OcfDriver {
 
     async fn kill(&self) -> Result<(), String> {
         let result = self.command.kill().await;
+        // A DNS record runs nothing on this host, so its kill must not depend on the server.
+        if self.dns_server.is_some() {
+            self.command.remove_started_marker();
+        }
         // The caller reads the state next, which shows whether the file system is still mounted.
         if self.has_only_mounts_left() { Ok(()) } else { result }
     }
@@ -127,7 +136,7 @@ impl PartBackend for OcfDriver {
         if !self.was_polled.swap(true, Ordering::Relaxed) {
             self.autostart().await;
         }
-        let state = self.command.status().await;
+        let state = self.monitor().await;
         if state == ObservedState::Stopped {
             self.is_mount_busy.store(false, Ordering::Relaxed);
         }
@@ -170,6 +179,25 @@ impl PartBackend for OcfDriver {
 }
 
 impl OcfDriver {
+    /// Runs the `monitor` action. A DNS record that this host has published counts as running until its server
+    /// says otherwise.
+    async fn monitor(&self) -> ObservedState {
+        let state = self.command.status().await;
+        let Some(server) = &self.dns_server else { return state };
+        if state == ObservedState::Running || !self.command.was_started() {
+            return state;
+        }
+        if server.answers().await {
+            // The first query may have been lost, or the server may have just returned.
+            return self.command.status().await;
+        }
+        tracing::warn!(
+            unit = self.command.unit(),
+            "cannot check a DNS record, because its server does not answer"
+        );
+        ObservedState::Running
+    }
+
     /// Turns a stop that could not unmount the file system into a stop with leftovers. A kill would not help.
     async fn accept_busy_mount(&self, stop_result: Result<(), String>) -> Result<(), String> {
         if stop_result.is_err()
