@@ -10,6 +10,7 @@
 
 mod compose;
 mod docker;
+mod early_exit;
 mod engine;
 mod images;
 mod inspection;
@@ -116,6 +117,10 @@ struct ContainerCache {
     /// The systemd units that were last found to start these containers.
     wrapping_units: BTreeSet<String>,
     image_check: ImageCheck,
+    /// When the project was started, unless that start has waited for it to settle. See [`early_exit`].
+    started_at: Option<Instant>,
+    /// How long the containers have to keep running before the next start is complete.
+    settle_time: Option<Duration>,
 }
 
 impl PartSettings for part::Podman {
@@ -355,24 +360,33 @@ impl ContainerDriver {
     }
 
     async fn combined_state(&self, containers: &[Container]) -> ObservedState {
-        // If the list of services cannot be read, every container of the project has to run.
-        let services: Option<Vec<String>> = std::fs::read_to_string(&self.services_file)
-            .ok()
-            .map(|text| text.lines().map(str::to_owned).collect());
         let mut original = OriginalSettings::default();
         if containers.iter().any(project::has_succeeded)
             && containers.iter().any(|container| container.cgroup().is_some())
         {
-            let set = self.container_set.clone();
-            // The original restart policies show which containers are meant to keep running. If they cannot
-            // be read, assume that there were none. Otherwise a project would be restarted merely because its
-            // init container has finished.
-            original =
-                self.shared.system_files.run(move || OriginalSettings::read(&set)).await.unwrap_or_default();
+            // The original restart policies show which containers are meant to keep running.
+            original = self.original_settings().await;
         }
-        project::combined_state(containers, services.as_deref(), |container| {
+        // If the list of services cannot be read, every container of the project has to run.
+        let state = project::combined_state(containers, self.saved_services().as_deref(), |container| {
             original.restarts_after_clean_exit(container)
-        })
+        });
+        if matches!(state, ObservedState::PartlyRunning { .. }) {
+            self.note_early_exit(containers).await;
+        }
+        state
+    }
+
+    fn saved_services(&self) -> Option<Vec<String>> {
+        let text = std::fs::read_to_string(&self.services_file).ok()?;
+        Some(text.lines().map(str::to_owned).collect())
+    }
+
+    /// If the settings cannot be read, assumes that there were no restart policies. Otherwise a project would
+    /// be restarted merely because its init container has finished.
+    async fn original_settings(&self) -> OriginalSettings {
+        let set = self.container_set.clone();
+        self.shared.system_files.run(move || OriginalSettings::read(&set)).await.unwrap_or_default()
     }
 
     /// Determines the state of the part when the engine does not answer.

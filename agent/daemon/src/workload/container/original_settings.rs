@@ -79,12 +79,16 @@ impl OriginalSettings {
         }
     }
 
-    /// Whether the engine would have restarted this container even after an exit with status 0.
-    pub(super) fn restarts_after_clean_exit(&self, container: &Container) -> bool {
+    /// Returns the restart policy that the container was created with.
+    pub(super) fn restart_policy<'a>(&'a self, container: &'a Container) -> Option<&'a String> {
         let original =
             self.restart_policies.get(&container.name).filter(|original| original.id == container.id);
-        let policy = container.restart_policy.as_ref().or(original.map(|original| &original.policy));
-        policy.is_some_and(|policy| !policy.starts_with("on-failure"))
+        container.restart_policy.as_ref().or(original.map(|original| &original.policy))
+    }
+
+    /// Whether the engine would have restarted this container even after an exit with status 0.
+    pub(super) fn restarts_after_clean_exit(&self, container: &Container) -> bool {
+        self.restart_policy(container).is_some_and(|policy| !policy.starts_with("on-failure"))
     }
 }
 

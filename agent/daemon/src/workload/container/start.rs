@@ -106,6 +106,12 @@ impl ContainerDriver {
         let output = self.run_compose(compose, &start_arguments(compose, &services), deadline).await?;
         self.cache().is_start_pending = false;
 
+        let settle_time = self.cache().settle_time.take();
+        match settle_time {
+            Some(settle_time) => self.restart_until_settled(settle_time, deadline).await?,
+            None => self.cache().started_at = Some(Instant::now()),
+        }
+
         // podman-compose exits with 0 even if a container does not start.
         let containers = self.read_settled_containers().await?;
         match self.combined_state(&containers).await {
@@ -154,7 +160,7 @@ impl ContainerDriver {
         }
     }
 
-    fn time_left(&self, deadline: Instant) -> Result<Duration, String> {
+    pub(super) fn time_left(&self, deadline: Instant) -> Result<Duration, String> {
         let remaining = deadline.saturating_duration_since(Instant::now());
         if remaining.is_zero() {
             return Err(format!(
