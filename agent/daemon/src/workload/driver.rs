@@ -118,6 +118,8 @@ pub(super) struct SharedDriverState {
     /// threads, so only one lookup may run at a time.
     pub(super) last_file_lookup: Mutex<Option<JoinHandle<bool>>>,
     pub(super) system_files: SystemDiskWorker,
+    /// The names of the workloads that an operator has stopped.
+    pub(super) stopped_by_operator: std::sync::Mutex<Vec<String>>,
 }
 
 impl SharedDriverState {
@@ -142,6 +144,7 @@ impl SharedDriverState {
             replica_keepers: ReplicaKeepers::default(),
             last_file_lookup: Mutex::default(),
             system_files: SystemDiskWorker::default(),
+            stopped_by_operator: std::sync::Mutex::default(),
         }
     }
 

@@ -19,6 +19,7 @@ use palisade_client::guests::GuestKeeperMessage;
 use palisade_config::{Cluster, Workload};
 use palisade_core::action::{ReplicaOrder, WorkloadAction};
 use palisade_core::guest::GuestCondition;
+use palisade_os::sync::lock;
 use palisade_proto::{HostId, MAX_WORKLOADS, WorkloadId, WorkloadSet};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinHandle, JoinSet};
@@ -68,6 +69,8 @@ pub(crate) enum ExecutorMessage {
     Reload(Arc<Cluster>, WorkloadSet),
     /// The workloads that an operator has marked as unmanaged, and whether fencing is disarmed.
     SetUnmanaged { unmanaged: WorkloadSet, is_disarmed: bool },
+    /// The names of the workloads that an operator has stopped.
+    SetStoppedByOperator(Vec<String>),
     /// The workloads whose files another host has just restored from a backup. Maps each name to the reason
     /// why this host must not start that workload.
     RestoredElsewhere(BTreeMap<String, String>),
@@ -285,6 +288,7 @@ impl WorkloadExecutor {
                 self.service_checks.suspend(unmanaged);
                 self.shared.options.addresses.set_disarmed(is_disarmed);
             }
+            ExecutorMessage::SetStoppedByOperator(names) => *lock(&self.shared.stopped_by_operator) = names,
             ExecutorMessage::RestoredElsewhere(obstacles) => {
                 self.can_start.restored_elsewhere = obstacles;
                 self.read_autostart();

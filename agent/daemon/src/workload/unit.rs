@@ -51,6 +51,7 @@ const KILL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct UnitDriver {
     shared: Arc<SharedDriverState>,
     name: String,
+    workload_name: String,
     /// The units of all parts of the workload, in start order. They may share mounts.
     workload_units: Vec<String>,
     /// The configured timeout. With `None`, systemd applies the unit's own timeout, which a service can
@@ -101,7 +102,11 @@ impl PartSettings for part::Systemd {
         let driver =
             UnitDriver::new(context.shared.clone(), &self.unit, part.start_timeout, part.stop_timeout);
         let workload_units = unit_names(context.all_parts.iter().map(|part| &part.kind));
-        PartDriver::from(UnitDriver { workload_units, ..driver })
+        PartDriver::from(UnitDriver {
+            workload_name: context.workload_name.to_owned(),
+            workload_units,
+            ..driver
+        })
     }
 }
 
@@ -294,6 +299,7 @@ impl UnitDriver {
         Self {
             shared,
             name: name.to_owned(),
+            workload_name: String::new(),
             workload_units: Vec::new(),
             start_timeout,
             stop_timeout,
@@ -328,7 +334,7 @@ impl UnitDriver {
         }
         let mounts = systemd.exclusive_mounts(&self.name, &self.workload_units).await?;
         // SAFE-14: systemd would stop the job together with the mount, or with one of its parents. The next
-        // poll reports the mounts as left over instead.
+        // poll decides whether the mounts count as left over.
         if mounts.iter().any(|mount| mount.is_required_by_job) {
             return Ok(job);
         }

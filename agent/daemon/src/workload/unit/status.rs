@@ -128,8 +128,11 @@ impl UnitDriver {
 
     async fn active_mounts(&self, systemd: &SystemdManager) -> Result<Vec<String>, BusError> {
         let mounts = systemd.exclusive_mounts(&self.name, &self.workload_units).await?;
-        // On a spare host, a job has mounted the file system for itself.
-        if !self.has_run.load(Ordering::Relaxed) && mounts.iter().any(|mount| mount.is_required_by_job) {
+        // A job may keep the file system while no other host is about to take it over from this one. Such a
+        // job may itself have stopped the workload, for a cold backup.
+        let is_handover = self.has_run.load(Ordering::Relaxed)
+            && !lock(&self.shared.stopped_by_operator).contains(&self.workload_name);
+        if !is_handover && mounts.iter().any(|mount| mount.is_required_by_job) {
             return Ok(Vec::new());
         }
         let mut active_mounts = Vec::new();
