@@ -41,6 +41,7 @@ const APPENDED_FIELDS: &[(u32, &str, usize)] = &[
     (30, "LostHosts", 12),
     (30, "LocalPowerOff", 7),
     (30, "OperatorState", 4),
+    (30, "Path", 3),
     (30, "PlannedDevice", 7),
     (30, "ProbeState", 2),
     (30, "QuorumState", 12),

@@ -583,7 +583,9 @@ impl SimWorld {
                 || is_victim_unreachable
                 || engine.isolated_incarnations().any(|incarnation| incarnation.host == order.host)
         } else if !engine.admitted() {
-            was_off || self.truth.has_cold_start_consent(engine.me(), self.now)
+            was_off
+                || !machine.is_isolation_path_open
+                || self.truth.has_cold_start_consent(engine.me(), self.now)
         } else if !engine.is_quorate(now) {
             was_off && !self.is_isolation_order(order)
         } else if self.truth.fenced_by_operator.contains(&victim) {

@@ -146,6 +146,16 @@ impl Engine {
             self.confirm_off_command(host)
         );
 
+        if let Some(ports) = self.closed_ports(host, self.host_silent_since(host))
+            && let Some(last_answer) = &readings.last_answer
+            && !readings.has_off_reading()
+        {
+            return Some(format!(
+                "it is still isolated by {}, and its power {last_answer}. Power {name} off, because it may hold old writes. If the cluster still waits, run {}",
+                ports.join(" and "),
+                self.confirm_off_command(host)
+            ));
+        }
         if readings.is_on {
             return Some(format!(
                 "it is unreachable, and its power is on. Check the console of {name} and its network connection. {hint}"

@@ -5,6 +5,10 @@
 //! with the *consent* of the witness: a tie-breaker outside the cluster, which confirms that it hears no
 //! other group.
 //!
+//! A host whose switch ports are closed serves no clients, and cannot answer however long the others wait.
+//! Its ports must stay closed until it has been off, because it may hold old writes. So such a host is powered
+//! off after `boot_wait`. In a cluster without a witness, a majority of the configured hosts may do that.
+//!
 //! The *decider* is the host that forms the cluster, and the other hosts of the group hold a *lock* on it,
 //! which is a promise to join only its cluster. Normally the decider sends the order. If the decider is the
 //! silent host, the host with the lowest id in the group does. The full rules are in
@@ -13,7 +17,7 @@
 use std::collections::BTreeSet;
 
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::{ColdStartId, Duration, HostId, Incarnation};
+use palisade_proto::{ColdStartId, Duration, HostId, Incarnation, Time};
 
 use super::{CONFIRMING_READINGS, PRELIMINARY_READINGS, PowerReadings};
 use crate::engine::Engine;
@@ -28,7 +32,7 @@ impl Engine {
 
         let acting_group = self.group_allowed_to_power_off();
         if acting_group.is_none() {
-            overdue_hosts.clear();
+            overdue_hosts.retain(|host| self.may_power_off_without_witness(*host));
         }
 
         // The decider also needs consent to go on without hosts that read `off`, or that an operator has
@@ -51,7 +55,7 @@ impl Engine {
         }
 
         for host in overdue_hosts {
-            if self.has_consent_to_power_off(host)
+            if self.may_power_off_silent_host(host)
                 && self.may_send_cold_start_order(host)
                 && !self.has_cold_start_order(host)
             {
@@ -62,7 +66,14 @@ impl Engine {
         }
     }
 
-    /// Whether a power-off order for `host` is due: it has been silent for `cold_off_wait`, and it reads `on`
+    /// Returns the time at which `host` has been silent for long enough to be powered off.
+    fn silence_ends_at(&self, host: HostId) -> Time {
+        let silent_since = self.host_silent_since(host);
+        let is_cut_off = self.closed_ports(host, silent_since).is_some();
+        silent_since.after(if is_cut_off { self.timing().boot_wait } else { self.timing().cold_off_wait })
+    }
+
+    /// Whether a power-off order for `host` is due: it has been silent for long enough, and it reads `on`
     /// or cannot be read. Once that time has passed, this also polls its power.
     fn poll_overdue_silent_host(&mut self, host: HostId) -> bool {
         if self.is_kept_out_for_maintenance(host) {
@@ -70,7 +81,7 @@ impl Engine {
         }
         // If fencing was disarmed before this host booted, the operator may still be working on the network.
         let disarm_end = self.admin_state().possible_disarm_end().unwrap_or_default();
-        let overdue_at = self.host_silent_since(host).after(self.timing().cold_off_wait).max(disarm_end);
+        let overdue_at = self.silence_ends_at(host).max(disarm_end);
         if self.now < overdue_at {
             self.wake_at(overdue_at);
             return false;
@@ -110,14 +121,18 @@ impl Engine {
         self.cold_start.has_consent(self.now)
     }
 
-    /// Returns the group of hosts that share our lock. Returns `None` if that group may not power a silent
-    /// host off, or if another host of the group has to send the order.
-    fn group_allowed_to_power_off(&self) -> Option<BTreeSet<Incarnation>> {
+    /// Returns the group of hosts that share our lock, unless another host of the group has to send its orders.
+    fn own_acting_group(&self) -> Option<BTreeSet<Incarnation>> {
         let lock = self.cold_start.lock?;
         let group = self.hosts_sharing_lock(lock);
         let acts_for_group = lock.decider == self.me || group.first() == Some(&self.me);
-        let is_at_least_half = group.len() * 2 >= self.cluster.hosts.len();
-        if acts_for_group && is_at_least_half && self.cluster.witness.is_some() { Some(group) } else { None }
+        acts_for_group.then_some(group)
+    }
+
+    /// Returns the group for which this host acts, if the witness can allow it to power a silent host off.
+    fn group_allowed_to_power_off(&self) -> Option<BTreeSet<Incarnation>> {
+        self.own_acting_group()
+            .filter(|group| group.len() * 2 >= self.cluster.hosts.len() && self.cluster.witness.is_some())
     }
 
     /// Returns this host, and the connected hosts that hold the same `lock`.
@@ -128,12 +143,23 @@ impl Engine {
         self.linked_joining_hosts().into_iter().filter(has_same_lock).chain([self.me]).collect()
     }
 
-    /// Whether this host may power off the silent `host`. This is checked again immediately before the order
-    /// is sent.
-    pub(in crate::engine) fn has_consent_to_power_off(&self, host: HostId) -> bool {
-        let is_silent = self
-            .last_accepted(host)
-            .is_none_or(|last| self.now >= last.received_at.after(self.timing().cold_off_wait));
+    /// SAFE-2: whether this host may power off the silent `host`. This is checked again immediately before the
+    /// order is sent.
+    pub(in crate::engine) fn may_power_off_silent_host(&self, host: HostId) -> bool {
+        !self.is_admitted()
+            && self.now >= self.silence_ends_at(host)
+            && (self.has_consent_to_power_off() || self.may_power_off_without_witness(host))
+    }
+
+    /// Whether the cluster has no witness, the ports of `host` are closed, and this host acts for a majority.
+    /// There is only one majority, so two groups cannot power each other off.
+    pub(in crate::engine) fn may_power_off_without_witness(&self, host: HostId) -> bool {
+        self.cluster.witness.is_none()
+            && self.closed_ports(host, self.host_silent_since(host)).is_some()
+            && self.own_acting_group().is_some_and(|group| group.len() * 2 > self.cluster.hosts.len())
+    }
+
+    fn has_consent_to_power_off(&self) -> bool {
         let is_consent_for_our_group = self
             .group_allowed_to_power_off()
             .is_some_and(|group| group == self.cold_start.consent_requested_for);
@@ -148,9 +174,7 @@ impl Engine {
         let has_waited =
             self.cold_start.consent_since.is_some_and(|since| self.now >= since.after(min_consent_age));
 
-        !self.is_admitted()
-            && is_silent
-            && is_consent_for_our_group
+        is_consent_for_our_group
             && ((self.has_witness_consent() && has_waited)
                 || mutant::is_active(Mutant::PowerOffWithoutWitnessConsent))
     }

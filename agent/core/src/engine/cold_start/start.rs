@@ -359,7 +359,11 @@ impl Engine {
         // The hosts that are off can be powered on now, except for those that an operator has confirmed dead
         // and may be working on.
         for (&host, state) in &attempt.host_states {
-            if *state == ColdStartHostState::Silent && !self.cold_start.confirmed_dead_hosts.contains(&host) {
+            if *state != ColdStartHostState::Silent {
+                continue;
+            }
+            self.note_paths_may_be_closed(host);
+            if !self.cold_start.confirmed_dead_hosts.contains(&host) {
                 self.note_host_proven_off(host, self.now);
                 self.power_on_when_mains_return(host);
             }

@@ -45,6 +45,7 @@ impl Engine {
             Ok(reading) => {
                 test.last_success_at = Some(self.now);
                 test.has_read_on = reading == DeviceReading::On;
+                test.has_read_off = reading == DeviceReading::Off;
                 test.error = None;
                 self.alarms.clear(&mut self.actions, (device, AlarmCode::FencePathFailed));
                 // A successful test also shows that the device has the configured identity.

@@ -11,7 +11,7 @@ use palisade_config::{Device, FencingMode};
 use palisade_ladder::{AbandonedFence, Fence, FenceEffect, FenceProof};
 use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::{Heartbeat, HostId, Incarnation, WorkloadId};
+use palisade_proto::{Heartbeat, HostId, Incarnation, Time, WorkloadId};
 
 use super::orders::DeviceGroup;
 use super::{OrderPurpose, PendingRestore};
@@ -53,6 +53,33 @@ impl Engine {
         if self.electorate.is_isolated(victim) && self.is_unfenced_by_peers(victim.host) {
             self.fences.hosts_with_closed_paths.insert(victim.host);
         }
+    }
+
+    /// Notes that the paths of a host that is off in a cold start have to be opened. The previous cluster may
+    /// have closed them, and the host could then never ask to rejoin.
+    pub(in crate::engine) fn note_paths_may_be_closed(&mut self, host: HostId) {
+        if self.is_unfenced_by_peers(host) && !self.is_kept_out_for_maintenance(host) {
+            self.fences.hosts_with_closed_paths.insert(host);
+        }
+    }
+
+    /// Returns the names of a complete level of devices that keep all clients away from `host`, if each has
+    /// read `off` in a test since `since`.
+    pub(in crate::engine) fn closed_ports(&self, host: HostId, since: Time) -> Option<Vec<&str>> {
+        if !self.cluster.isolation_blocks_clients(host) {
+            return None;
+        }
+        let has_read_off = |id| {
+            self.fences.path_test(id).is_some_and(|test| {
+                test.has_read_off && test.error.is_none() && test.last_success_at >= Some(since)
+            })
+        };
+        let ports = || self.reachable_fence_devices(host, FenceEffect::Network);
+        let ports_at = |level| ports().filter(move |(_, port)| port.level == level);
+        let closed_level = ports()
+            .map(|(_, port)| port.level)
+            .find(|level| ports_at(*level).all(|(id, _)| has_read_off(id)))?;
+        Some(ports_at(closed_level).map(|(_, port)| port.name.as_str()).collect())
     }
 
     /// Whether this host still has to open its own paths before it can be admitted. An admitted incarnation

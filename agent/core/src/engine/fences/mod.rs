@@ -134,6 +134,9 @@ pub(crate) struct FencePathTest {
     /// Whether the device read `on` in the last successful test.
     #[serde(default)]
     pub(crate) has_read_on: bool,
+    /// Whether the device read `off` in the last successful test.
+    #[serde(default)]
+    pub(crate) has_read_off: bool,
     /// When the last test ended. Used only for status output, so snapshots omit it.
     #[serde(skip)]
     pub(crate) tested_at: Option<Time>,

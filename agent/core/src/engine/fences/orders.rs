@@ -240,7 +240,7 @@ impl Engine {
             }
             (OrderPurpose::Restore(host, effect), DeviceCommand::On) => self.may_restore(host, effect),
             (OrderPurpose::ColdStart(host), DeviceCommand::Off) => {
-                self.has_consent_to_power_off(host) || self.may_confirm_off(host)
+                self.may_power_off_silent_host(host) || self.may_confirm_off(host)
             }
             (OrderPurpose::PeerFirewall(target), command) => self.may_switch_firewall(target, command),
             (OrderPurpose::Restore(..), DeviceCommand::Off)
@@ -276,7 +276,11 @@ impl Engine {
             {
                 Some(NEVER_EXPIRES)
             }
-            OrderPurpose::ColdStart(host) if self.may_confirm_off(host) => Some(one_lease_from_now),
+            OrderPurpose::ColdStart(host)
+                if self.may_confirm_off(host) || self.may_power_off_without_witness(host) =>
+            {
+                Some(one_lease_from_now)
+            }
             OrderPurpose::Restore(host, FenceEffect::Power) if self.may_power_on_without_quorum(host) => {
                 Some(one_lease_from_now)
             }
