@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 
 use palisade_config::{Cluster, PartKind, SecretRef};
-use palisade_core::guest::GuestReading;
+use palisade_core::guest::{GuestCondition, GuestReading};
 use palisade_libvirt::STATUS_FOLDER;
 use palisade_os::secret::SecretKey;
 use palisade_proto::HostId;
@@ -70,6 +70,22 @@ pub fn is_waiting_in_migration(domain: &str) -> bool {
 pub fn has_arrived_by_migration(domain: &str) -> bool {
     let status = std::fs::read_to_string(status_file(domain));
     status.is_ok_and(|status| status.contains("<domstatus state='running' reason='migrated'"))
+}
+
+/// Returns the guest's condition in a post-copy migration according to libvirt's status file, or `Ordinary` if
+/// there is nothing to report.
+#[must_use]
+pub fn post_copy_condition(domain: &str) -> GuestCondition {
+    match std::fs::read_to_string(status_file(domain)) {
+        // This also matches the reason `post-copy failed`, after which the migration can still be resumed.
+        Ok(status) if status.contains("<domstatus state='running' reason='post-copy") => {
+            GuestCondition::ArrivingByPostCopy
+        }
+        Ok(status) if status.contains("<domstatus state='paused' reason='post-copy failed'") => {
+            GuestCondition::PostCopyFailed
+        }
+        Ok(_) | Err(_) => GuestCondition::Ordinary,
+    }
 }
 
 /// Returns the path of a marker file. While the marker exists, the guest's writes may still reach its storage

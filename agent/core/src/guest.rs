@@ -139,4 +139,8 @@ pub enum GuestCondition {
     SavedToFile,
     /// The guest has not crashed, but was powered off by an administrator or by its own operating system.
     PoweredOff,
+    /// The guest is arriving by a post-copy migration, so the sender still has a part of its memory.
+    ArrivingByPostCopy,
+    /// The guest is paused on this host, because its post-copy migration to another host has failed.
+    PostCopyFailed,
 }

@@ -182,6 +182,21 @@ fn safe_1_the_source_polls_a_guest_that_has_not_arrived_before_it_releases_it() 
     assert!(bench.last_heartbeat().is_running(VM));
 }
 
+#[test]
+fn a_guest_in_a_post_copy_migration_is_killed_only_after_its_source_has_lost_it() {
+    let mut bench = with_guest_on_b();
+    for b_has_guest in [true, false] {
+        run_with_guest_state(&mut bench, 10_000, b_has_guest);
+        let post_copy = WorkloadReport::Guest(GuestReport::Condition(GuestCondition::ArrivingByPostCopy));
+        bench.engine.handle_workload_report(VM, post_copy, Time(bench.now));
+        report_state(&mut bench, WorkloadRunState::Paused);
+        assert_eq!(take_guest_actions(&mut bench).contains(&WorkloadAction::Kill), !b_has_guest);
+    }
+    bench.engine.handle_workload_report(VM, WorkloadReport::Stopped, Time(bench.now));
+    run_with_idle_peers(&mut bench, 2_500);
+    assert!(take_guest_actions(&mut bench).contains(&WorkloadAction::Start));
+}
+
 /// Either the guest has migrated here and b has not noticed yet, or a person has started a second instance.
 #[test]
 fn safe_1_a_guest_that_runs_on_two_hosts_is_killed_where_it_appeared_later() {

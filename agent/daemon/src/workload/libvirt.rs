@@ -15,7 +15,9 @@ use async_trait::async_trait;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use palisade_client::guests::{GuestStartMethod, GuestStep, is_waiting_in_migration, pending_writes_file};
+use palisade_client::guests::{
+    GuestStartMethod, GuestStep, is_waiting_in_migration, pending_writes_file, post_copy_condition,
+};
 use palisade_config::part;
 use palisade_core::guest::GuestCondition;
 use palisade_libvirt::{DomainRef, DomainState, LIST_ALL_ARGS, PauseReason, STATUS_FOLDER, SYSTEM_URI};
@@ -236,6 +238,9 @@ impl PartBackend for DomainDriver {
             let condition = self.condition_of(state).await;
             *lock(&self.condition) =
                 if condition == GuestCondition::Ordinary { migration_condition } else { condition };
+        } else if self.guest_condition() == Some(GuestCondition::ArrivingByPostCopy) {
+            // A poll asks libvirt only after the migration has ended, so this condition is outdated.
+            *lock(&self.condition) = GuestCondition::Arrived;
         }
         match state {
             Ok(DomainState::Active) => ObservedState::Running,
@@ -386,8 +391,9 @@ impl DomainDriver {
             DomainState::Paused(PauseReason::Manual) => GuestCondition::PausedByHand,
             DomainState::SuspendedToMemory => GuestCondition::SelfSuspended,
             DomainState::ShutDownByGuest => GuestCondition::ShutDown,
+            DomainState::Paused(PauseReason::Transient) => post_copy_condition(self.domain()),
             DomainState::Active
-            | DomainState::Paused(PauseReason::WatchdogOrPanic | PauseReason::Transient)
+            | DomainState::Paused(PauseReason::WatchdogOrPanic)
             | DomainState::Off
             | DomainState::Saved
             | DomainState::MigratedAway

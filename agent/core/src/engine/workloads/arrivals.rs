@@ -192,6 +192,31 @@ impl Engine {
         true
     }
 
+    /// Handles a guest that still lacks a part of its memory. If the sender has died or lost its process, that
+    /// memory is gone. The guest is then killed, so that it can be started again.
+    pub(super) fn apply_post_copy_arrival(&mut self, id: WorkloadId) {
+        let guest = self.guest_mut(id);
+        guest.pause = None;
+        guest.has_arrived = true;
+
+        let may_be_sender = |member: Incarnation| {
+            member != self.me
+                && self.heartbeat_of(member).is_none_or(|heartbeat| heartbeat.busy_workloads.contains(id))
+                && !self.is_isolated_from_workload(member, id)
+        };
+        // A guest that is stopped or unmanaged may be arriving from outside the cluster.
+        let may_have_sender = self.workloads.is_marked_stopped(id)
+            || self.is_unmanaged(id)
+            || self.electorate.living_voters().any(may_be_sender);
+        let is_stopping = matches!(self.workloads.phase(id), Some(WorkloadPhase::Stopping { .. }));
+        if self.is_quorate(self.now) && !may_have_sender && !is_stopping {
+            let detail =
+                "the source of its post-copy migration was lost, with a part of its memory".to_owned();
+            self.record_workload_state(id, WorkloadState::Stopping, detail, None);
+            self.kill_workload(id);
+        }
+    }
+
     /// Decides what to do with a guest that a poll has found. `was_arriving` says whether the previous poll
     /// showed a migration to this host in progress.
     fn classify_found_guest(

@@ -154,6 +154,7 @@ impl Engine {
         self.guest_mut(id).was_powered_off = condition == GuestCondition::PoweredOff;
         match condition {
             GuestCondition::ShutDown => self.apply_guest_shutdown(workload),
+            GuestCondition::ArrivingByPostCopy => self.apply_post_copy_arrival(id),
             GuestCondition::Ordinary
             | GuestCondition::PoweredOff
             | GuestCondition::MigratedAway
@@ -168,7 +169,8 @@ impl Engine {
             GuestCondition::StorageFailed(_)
             | GuestCondition::PausedByHand
             | GuestCondition::SelfSuspended
-            | GuestCondition::SavedToFile => {
+            | GuestCondition::SavedToFile
+            | GuestCondition::PostCopyFailed => {
                 let now = self.now;
                 let guest = self.guest_mut(id);
                 let resume_at = guest.pause.take().map_or(now, |pause| pause.resume_at);
@@ -446,7 +448,11 @@ impl Engine {
             GuestCondition::SavedToFile => format!(
                 "its state was saved outside Palisade. To resume it, run `virsh start {domain}`, or `virsh restore` after `virsh save`"
             ),
+            GuestCondition::PostCopyFailed => format!(
+                "its post-copy migration has failed. Repeat `virsh migrate` with --postcopy-resume. If the target host has lost the VM, run `virsh destroy {domain}` here to restart it"
+            ),
             GuestCondition::PausedByHand
+            | GuestCondition::ArrivingByPostCopy
             | GuestCondition::Ordinary
             | GuestCondition::ShutDown
             | GuestCondition::PoweredOff

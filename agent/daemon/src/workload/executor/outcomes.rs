@@ -159,8 +159,8 @@ impl WorkloadExecutor {
     }
 
     /// Returns a report of the condition of the workload's guest (its virtual machine) if that has changed. A
-    /// guest that is paused, suspended or saved is reported at every poll, because the engine may have
-    /// dropped the previous report when it gave an order.
+    /// guest that is paused, suspended, saved or in a post-copy migration is reported at every poll, because
+    /// the engine may have dropped the previous report when it gave an order.
     fn guest_condition_report(&mut self, id: WorkloadId) -> Option<ExecutorReport> {
         let entry = self.entries.get_mut(&id)?;
         let condition = entry.parts.guest_condition()?;
@@ -174,7 +174,9 @@ impl WorkloadExecutor {
             GuestCondition::StorageFailed(_)
             | GuestCondition::PausedByHand
             | GuestCondition::SelfSuspended
-            | GuestCondition::SavedToFile => true,
+            | GuestCondition::SavedToFile
+            | GuestCondition::ArrivingByPostCopy
+            | GuestCondition::PostCopyFailed => true,
         };
         if !should_report {
             return None;
