@@ -197,6 +197,32 @@ fn a_guest_in_a_post_copy_migration_is_killed_only_after_its_source_has_lost_it(
     assert!(take_guest_actions(&mut bench).contains(&WorkloadAction::Start));
 }
 
+#[test]
+fn an_arriving_guest_survives_a_restart_of_the_agent_but_not_a_lasting_loss_of_quorum() {
+    for regains_quorum in [true, false] {
+        let mut bench = with_guest_on_b();
+        report_state(&mut bench, WorkloadRunState::Paused);
+        run_with_guest_on_b(&mut bench, 300);
+
+        let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
+        let mut bench = Bench::start_unpolled(bench.cluster.clone(), saved, bench.now + 50);
+        report_state(&mut bench, WorkloadRunState::Paused);
+        assert!(!take_guest_actions(&mut bench).contains(&WorkloadAction::Kill));
+        if regains_quorum {
+            run_with_guest_on_b(&mut bench, 2_500);
+            assert!(bench.last_heartbeat().busy_workloads.contains(VM));
+            report_state(&mut bench, WorkloadRunState::Running);
+            run_with_idle_peers(&mut bench, 300);
+            assert!(bench.last_heartbeat().is_running(VM));
+        } else {
+            for _ in 0..1_200 {
+                bench.advance(100);
+            }
+        }
+        assert_eq!(take_guest_actions(&mut bench).contains(&WorkloadAction::Kill), !regains_quorum);
+    }
+}
+
 /// Either the guest has migrated here and b has not noticed yet, or a person has started a second instance.
 #[test]
 fn safe_1_a_guest_that_runs_on_two_hosts_is_killed_where_it_appeared_later() {

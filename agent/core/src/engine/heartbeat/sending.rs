@@ -304,7 +304,7 @@ impl Engine {
             lost_members_not_fenced_by_peers: self.lost_members_not_fenced_by_peers(),
             standby_promises: self.standby_promises(),
             previous_hosts: self.workloads.previous_hosts().clone(),
-            migrations: self.outgoing_migrations(),
+            migrations: self.migrations_to_save(),
             unconfirmed_orders: self.operator_state.unconfirmed_orders().clone(),
         };
         if saved != self.heartbeat_sender.saved_state {

@@ -161,6 +161,16 @@ impl Engine {
         self.has_unsent_changes |= previous_phase.is_none();
     }
 
+    pub(super) fn mark_arriving(&mut self, id: WorkloadId) {
+        self.guest_mut(id).is_arriving = true;
+        self.mark_not_checked_yet(id);
+    }
+
+    /// Whether the guest is arriving, and needs no replica that this agent has opened for it.
+    pub(super) fn is_arriving_on_shared_storage(&self, id: WorkloadId) -> bool {
+        self.is_guest_arriving(id) && !self.is_replicated_workload(id)
+    }
+
     /// Handles the result of a poll if it shows a guest that is arriving or has arrived. Returns `false` if
     /// it does not, in which case the caller has to handle the result.
     pub(super) fn apply_guest_arrival(&mut self, id: WorkloadId, observed: &WorkloadRunState) -> bool {
@@ -174,8 +184,7 @@ impl Engine {
             FoundGuestVerdict::NotAnArrival => return false,
             // This host stays busy with the guest until it runs, or until libvirt removes it.
             FoundGuestVerdict::StillArriving => {
-                self.guest_mut(id).is_arriving = true;
-                self.mark_not_checked_yet(id);
+                self.mark_arriving(id);
                 return true;
             }
             FoundGuestVerdict::AcceptManualStart => {
@@ -232,6 +241,12 @@ impl Engine {
                 return FoundGuestVerdict::NotAnArrival;
             }
         };
+        // A quorum lapses briefly whenever an agent restarts, and a kill would destroy a guest in a post-copy
+        // migration. SAFE-3: the guest is still killed when the grace period ends.
+        if was_arriving && is_paused && !self.is_quorate(self.now) && !self.is_replicated_workload(id) {
+            return FoundGuestVerdict::StillArriving;
+        }
+
         let has_arrived = self.has_guest_arrived(id);
         // SAFE-9: libvirt may have started the guest at boot, although it also runs on another host.
         let may_be_autostarted = self.may_start_by_itself(id) && !has_arrived && !is_paused;
