@@ -104,7 +104,12 @@ impl DrbdReplica {
         let Some(writes) = self.discardable_writes.take() else { return Ok(()) };
         if keeps_old_replica && !self.is_rebuild_ordered {
             // With this marker, the next poll asks the operator instead of the agent.
-            return self.mark_acknowledged_writes();
+            self.mark_acknowledged_writes()?;
+            // SAFE-13: after a reboot, this host knows only its stored sync set. If that still listed this
+            // disk, the host could start the workload alone with the superseded data.
+            let mut file = self.read_replica_file()?;
+            file.sync_set.complete_replicas.clear();
+            return self.write_replica_file(&file);
         }
 
         if self.was_reinitialised && !self.is_rebuild_ordered {
@@ -120,5 +125,39 @@ impl DrbdReplica {
         let local_host = self.settings()?.local_host;
         self.write_replica_file(&ReplicaFile::new(local_host, ReplicaState::Partial, SyncSet::default()))?;
         writes.discard(&self.resource, std::mem::take(&mut self.is_rebuild_ordered))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_proto::{HostId, Incarnation};
+
+    use super::*;
+
+    #[test]
+    fn safe_13_a_superseded_disk_is_kept_but_no_longer_counts_as_complete() {
+        let folder = tempfile::tempdir().unwrap();
+        let old_primary = Incarnation::new(HostId::new(0).unwrap(), [1; 8]);
+        let settings = serde_json::json!({ "me": old_primary.host, "hosts": {}, "password": "" });
+        let mut replica = DrbdReplica::new("shop");
+        replica.settings = Some(serde_json::from_value(settings).unwrap());
+        replica.replica_file_folder = Some(folder.path().to_owned());
+        let sync_set = SyncSet {
+            generations: [7].into_iter().collect(),
+            written_by: Some(old_primary),
+            complete_replicas: [old_primary].into_iter().collect(),
+            ..SyncSet::default()
+        };
+        let before = ReplicaFile::new(old_primary.host, ReplicaState::Usable, sync_set);
+        replica.write_replica_file(&before).unwrap();
+        replica.discardable_writes = DiscardableWrites::check(false, || Ok(false)).unwrap();
+
+        replica.reinitialise(true).unwrap();
+
+        let after = replica.read_replica_file().unwrap();
+        assert!(replica.has_acknowledged_writes().unwrap());
+        assert!(!after.sync_set.contains_host(old_primary.host));
+        // An operator can still go back to this disk, which requires its state and its generation.
+        assert_eq!((after.state, after.sync_set.generation()), (ReplicaState::Usable, Some(7)));
     }
 }
