@@ -416,10 +416,7 @@ impl ReplicaStore for DrbdReplica {
             ReplicaOrder::AwaitCatchUp { host, order_number } => {
                 self.pending_catch_up_order = Some((host, order_number));
             }
-            ReplicaOrder::FollowPrimary(host) => {
-                self.followed_host = Some(host);
-                self.has_tried_connecting = false;
-            }
+            ReplicaOrder::FollowPrimary(host) => self.follow(host)?,
             ReplicaOrder::Reinitialise { keeps_old_replica, .. } => {
                 self.last_disk_report = None;
                 self.reinitialise(keeps_old_replica)?;

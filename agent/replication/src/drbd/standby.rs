@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use palisade_core::action::ReplicaReport;
 use palisade_drbd::{ConnectionState, DiskState, ResourceState};
+use palisade_proto::HostId;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::discard::DiscardableWrites;
@@ -22,6 +23,31 @@ use crate::replica_file::ReplicaFile;
 const REFUSAL_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 impl DrbdReplica {
+    /// Begins to follow the primary on `host`.
+    pub(super) fn follow(&mut self, host: HostId) -> Result<(), String> {
+        self.followed_host = Some(host);
+        self.has_tried_connecting = false;
+        if self.replica_file_folder.is_none() {
+            return Ok(());
+        }
+
+        // If this host has run the workload alone, its data is superseded even if DRBD never connects.
+        let file = self.read_replica_file()?;
+        let was_primary = file.sync_set.written_by.is_some_and(|writer| writer.host == file.host);
+        if was_primary && file.sync_set.complete_replicas.len() == 1 {
+            self.mark_superseded()?;
+        }
+        Ok(())
+    }
+
+    /// SAFE-13: after a reboot, this host knows only its stored sync set. If that still listed this disk, the
+    /// host could start the workload alone with the superseded data.
+    fn mark_superseded(&self) -> Result<(), String> {
+        let mut file = self.read_replica_file()?;
+        file.sync_set.complete_replicas.clear();
+        self.write_replica_file(&file)
+    }
+
     pub(super) fn poll_standby(
         &mut self,
         state: ResourceState,
@@ -105,11 +131,7 @@ impl DrbdReplica {
         if keeps_old_replica && !self.is_rebuild_ordered {
             // With this marker, the next poll asks the operator instead of the agent.
             self.mark_acknowledged_writes()?;
-            // SAFE-13: after a reboot, this host knows only its stored sync set. If that still listed this
-            // disk, the host could start the workload alone with the superseded data.
-            let mut file = self.read_replica_file()?;
-            file.sync_set.complete_replicas.clear();
-            return self.write_replica_file(&file);
+            return self.mark_superseded();
         }
 
         if self.was_reinitialised && !self.is_rebuild_ordered {
@@ -130,7 +152,7 @@ impl DrbdReplica {
 
 #[cfg(test)]
 mod tests {
-    use palisade_proto::{HostId, Incarnation};
+    use palisade_proto::Incarnation;
 
     use super::*;
 
@@ -152,6 +174,10 @@ mod tests {
         replica.write_replica_file(&before).unwrap();
         replica.discardable_writes = DiscardableWrites::check(false, || Ok(false)).unwrap();
 
+        replica.follow(HostId::new(1).unwrap()).unwrap();
+        assert!(!replica.read_replica_file().unwrap().sync_set.contains_host(old_primary.host));
+
+        replica.write_replica_file(&before).unwrap();
         replica.reinitialise(true).unwrap();
 
         let after = replica.read_replica_file().unwrap();

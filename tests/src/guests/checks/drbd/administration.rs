@@ -76,7 +76,7 @@ fn add_and_remove_volume(pair: &mut HostPair<'_>) -> Result<()> {
 }
 
 /// Starts the workload from a standby that lacks writes. The old primary must keep these writes until an
-/// operator rebuilds its replica.
+/// operator rebuilds its replica, and must not start the workload with them after a power failure.
 fn accept_loss(pair: &mut HostPair<'_>) -> Result<()> {
     let primary = pair.repair()?;
     let (standby, primary_name) = (1 - primary, HOSTS.get(primary).context("a name")?);
@@ -92,6 +92,15 @@ fn accept_loss(pair: &mut HostPair<'_>) -> Result<()> {
     pair.bring_online(primary)?;
     pair.wait_for(primary, &format!("grep -q cs:Connected /proc/drbd || ({AWAITS_REBUILD_COMMAND})"))?;
     run(pair, primary, "! grep cs:Connected /proc/drbd")?;
+
+    (0..HOSTS.len()).try_for_each(|host| pair.switch_off(host))?;
+    pair.bring_online(primary)?;
+    let awaits_peer = status_contains_command("which may have newer writes");
+    pair.wait_for(primary, &format!("{IS_PRIMARY_COMMAND} || {awaits_peer}"))?;
+    run(pair, primary, "! grep ro:Primary /proc/drbd")?;
+    pair.bring_online(standby)?;
+    pair.wait_for(standby, IS_PRIMARY_COMMAND)?;
+    pair.wait_for(primary, AWAITS_REBUILD_COMMAND)?;
     let records = pair.guest(primary)?.run("dd if=/dev/vda bs=64k count=16 2>/dev/null | tr -d '\\000'")?;
     check_all_present(&acknowledged, &records)?;
 
