@@ -312,10 +312,16 @@ impl PgBackRest<'_> {
 
     /// Whether data that ends too early is rejected in favour of the `other` repository.
     ///
-    /// When replacing the live data, this repository defers unless the other one is known to have no later
-    /// WAL, either from its own listing or from the live database. For a separate copy, only the first repository defers, and only if the second is known to have
-    /// later WAL.
+    /// When replacing the live data, this repository defers unless the replay has used all of its WAL, and the
+    /// other one is known to have no later WAL, either from its own listing or from the live database. For a
+    /// separate copy, only the first repository defers, and only if the second is known to have later WAL.
     fn should_defer_to(&self, other: &Self, fetch: &FetchRequest<'_>, run: &JobRun<'_>) -> bool {
+        // Without a requested time, data ends too early only if the replay could not reach the end of this
+        // repository's WAL. Comparing the ends of the repositories then proves nothing.
+        if replaces_live_data(fetch) && fetch.point_in_time.is_none() {
+            return true;
+        }
+
         // The other repository is queried first, because the WAL of a running database grows in the meantime.
         let Ok(other_end) = other.last_segment(fetch.point_in_time, &JobRun::for_quick_queries()) else {
             return replaces_live_data(fetch) && !self.history_ends_with_live_wal(fetch.point_in_time, run);
