@@ -584,7 +584,7 @@ impl SimWorld {
                 || engine.isolated_incarnations().any(|incarnation| incarnation.host == order.host)
         } else if !engine.admitted() {
             was_off
-                || !machine.is_isolation_path_open
+                || (!self.setup.has_witness && !machine.is_isolation_path_open)
                 || self.truth.has_cold_start_consent(engine.me(), self.now)
         } else if !engine.is_quorate(now) {
             was_off && !self.is_isolation_order(order)
