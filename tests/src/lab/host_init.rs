@@ -125,6 +125,8 @@ fn set_up_host(machine: &LabMachine, signals: &SigSet) -> Result<()> {
     shell::write(Path::new(SWITCH_NETNS_PATH), "", 0o600)?;
     bind_mount(&Path::new("/run/netns").join(&machine.switch_netns), SWITCH_NETNS_PATH)?;
     mount_new("tmpfs", "/run", Some("mode=755"))?;
+    // PostgreSQL and libfaketime leave files here when they are killed. Their names collide between hosts.
+    mount_new("tmpfs", "/dev/shm", Some("mode=1777"))?;
     if !machine.folders.is_empty() {
         // Create PostgreSQL's runtime directory, as Debian does at every boot.
         shell::run("systemd-tmpfiles", &["--create", "--prefix=/run/postgresql"])?;
