@@ -170,7 +170,11 @@ fn check_removable(cluster: &Cluster, workload: &Workload) -> Result<(), Command
 
 /// Returns a host of the workload that will miss its removal. Such a host cannot learn of the removal if it
 /// boots while all other hosts are off, and then starts the workload.
-fn find_absent_host<'a>(hosts: &'a HostConnections, cluster: &Cluster, workload: &Workload) -> Option<&'a str> {
+fn find_absent_host<'a>(
+    hosts: &'a HostConnections,
+    cluster: &Cluster,
+    workload: &Workload,
+) -> Option<&'a str> {
     let mut absent_hosts = hosts.absent_hosts().iter().map(|(name, _)| name.as_str());
     absent_hosts.find(|name| cluster.host_named(name).is_some_and(|host| workload.hosts.contains(&host.id)))
 }
