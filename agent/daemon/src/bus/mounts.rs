@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{ActiveState, BusError, SystemdManager, UNIT_INTERFACE};
+use super::{ActiveState, BusError, SERVICE_INTERFACE, SystemdManager, UNIT_INTERFACE};
 
 /// A mount that has to be unmounted when a workload stops.
 pub(crate) struct WorkloadMount {
@@ -89,8 +89,10 @@ impl SystemdManager {
             if matches!(state, ActiveState::Inactive | ActiveState::Failed) {
                 continue;
             }
-            // A `oneshot` service is `activating` for as long as it runs.
-            let is_job = state == ActiveState::Activating
+            // A `oneshot` service is `activating` for as long as it runs, and any other one while it starts.
+            let kind: String =
+                self.property(unit, &self.load_unit(unit).await?, SERVICE_INTERFACE, "Type").await?;
+            let is_job = (kind == "oneshot" && state == ActiveState::Activating)
                 || self.active_triggers(unit).await?.iter().any(|trigger| trigger.ends_with(".timer"));
             if !is_job {
                 return Ok(OutsideUse::Permanent);
