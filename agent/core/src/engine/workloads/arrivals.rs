@@ -243,11 +243,16 @@ impl Engine {
         };
         // A quorum lapses briefly whenever an agent restarts, and a kill would destroy a guest in a post-copy
         // migration. SAFE-3: the guest is still killed when the grace period ends.
-        if was_arriving && is_paused && !self.is_quorate(self.now) && !self.is_replicated_workload(id) {
+        let has_arrived = self.has_guest_arrived(id);
+        let is_migrating = if was_arriving { is_paused || has_arrived } else { is_paused && has_arrived };
+        if is_migrating
+            && !self.is_quorate(self.now)
+            && !self.quorum.has_killed_workloads()
+            && !self.is_replicated_workload(id)
+        {
             return FoundGuestVerdict::StillArriving;
         }
 
-        let has_arrived = self.has_guest_arrived(id);
         // SAFE-9: libvirt may have started the guest at boot, although it also runs on another host.
         let may_be_autostarted = self.may_start_by_itself(id) && !has_arrived && !is_paused;
         if !self.is_quorate(self.now) || may_be_autostarted {
