@@ -225,9 +225,10 @@ fn an_arriving_guest_survives_a_restart_of_the_agent_but_not_a_lasting_loss_of_q
 
 #[test]
 fn a_post_copy_migration_that_is_first_seen_without_quorum_is_not_killed_at_once() {
-    let bench = with_guest_on_b();
-    let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
-    let mut bench = Bench::start_unpolled(bench.cluster.clone(), saved, bench.now + 50);
+    let mut bench = with_guest_on_b();
+    while bench.engine.is_quorate(Time(bench.now)) {
+        bench.advance(100);
+    }
 
     let post_copy = WorkloadReport::Guest(GuestReport::Condition(GuestCondition::ArrivingByPostCopy));
     bench.engine.handle_workload_report(VM, post_copy, Time(bench.now));
