@@ -187,7 +187,7 @@ impl SimWorld {
     }
 
     /// Simulates a flush of the host's disks. In most cases the flush hangs, so that the watchdog is needed.
-    /// It always completes on a host that can be isolated, which could otherwise never rejoin.
+    /// The flush always completes on a host that can be isolated, because that host could never rejoin otherwise.
     pub(super) fn flush_disks(&mut self, host: usize, requested_at: Time) {
         let completes =
             self.setup.isolation.is_some() || (self.setup.fence_delay_ms > 0 && self.rng.chance(500));
