@@ -255,11 +255,11 @@ pub(super) trait PartBackend: Any + Send + Sync {
     async fn status(&self) -> ObservedState;
     /// Whether the part had stopped at the last reading of its state, except that its file system was still
     /// mounted. Such a part can start again on this host.
-    fn has_only_mounts_left(&self) -> bool {
+    fn is_stop_blocked(&self) -> bool {
         false
     }
     /// Names that file system, and the processes that use it.
-    async fn describe_busy_mount(&self) -> Option<String> {
+    async fn describe_blocked_stop(&self) -> Option<String> {
         None
     }
     /// Calls `on_exit` whenever the running part may have exited. Once this returns, only regular polling
@@ -471,12 +471,12 @@ impl PartDriver {
         self.0.status().await
     }
 
-    pub(super) fn has_only_mounts_left(&self) -> bool {
-        self.0.has_only_mounts_left()
+    pub(super) fn is_stop_blocked(&self) -> bool {
+        self.0.is_stop_blocked()
     }
 
-    pub(super) async fn describe_busy_mount(&self) -> Option<String> {
-        self.0.describe_busy_mount().await
+    pub(super) async fn describe_blocked_stop(&self) -> Option<String> {
+        self.0.describe_blocked_stop().await
     }
 
     pub(crate) async fn autostart(&self) -> Autostart {

@@ -360,7 +360,7 @@ impl WorkloadExecutor {
             // failed start, which also answers this order and lets another host start the workload.
             // Only a file system that is in use may stay, because the workload can start again on it.
             WorkloadAction::Start | WorkloadAction::Restart { .. } if entry.failed_start_reason.is_some() => {
-                if !entry.parts.has_busy_mount() {
+                if !entry.parts.is_stop_blocked() {
                     return None;
                 }
                 entry.failed_start_reason = None;

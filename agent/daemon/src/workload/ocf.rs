@@ -107,7 +107,7 @@ impl PartSettings for part::Ocf {
 #[async_trait]
 impl PartBackend for OcfDriver {
     async fn start(&self) -> Result<(), StartError> {
-        if self.has_only_mounts_left() {
+        if self.is_stop_blocked() {
             // A stop program that an earlier kill has left running could unmount the file system again.
             self.command.await_background_stop(Duration::MAX).await?;
             self.is_mount_busy.store(false, Ordering::Relaxed);
@@ -127,7 +127,7 @@ impl PartBackend for OcfDriver {
             self.command.remove_started_marker();
         }
         // The caller reads the state next, which shows whether the file system is still mounted.
-        if self.has_only_mounts_left() { Ok(()) } else { result }
+        if self.is_stop_blocked() { Ok(()) } else { result }
     }
 
     async fn status(&self) -> ObservedState {
@@ -141,18 +141,18 @@ impl PartBackend for OcfDriver {
             self.is_mount_busy.store(false, Ordering::Relaxed);
         }
         match &self.unforced_mount {
-            Some(directory) if self.has_only_mounts_left() => {
+            Some(directory) if self.is_stop_blocked() => {
                 ObservedState::StoppedWithLeftovers { description: format!("{directory} is still mounted") }
             }
             Some(_) | None => state,
         }
     }
 
-    fn has_only_mounts_left(&self) -> bool {
+    fn is_stop_blocked(&self) -> bool {
         self.is_mount_busy.load(Ordering::Relaxed)
     }
 
-    async fn describe_busy_mount(&self) -> Option<String> {
+    async fn describe_blocked_stop(&self) -> Option<String> {
         Some(mount_users::describe(&self.shared, &self.command.unit(), self.unforced_mount.as_ref()?).await)
     }
 

@@ -169,7 +169,7 @@ impl WorkloadParts {
             let stopped = stop_in_reverse_with_hung(std::slice::from_ref(part), hung).await;
             // The earlier parts may provide the storage of a file system that stays mounted, so they are left
             // running. The start then continues after them, unless one of them would be started twice.
-            if part.driver.has_only_mounts_left() {
+            if part.driver.is_stop_blocked() {
                 let earlier_states =
                     self.read_states().await.into_iter().take(from + index).collect::<Vec<_>>();
                 let first_down = find_first_down(&earlier_states);
@@ -190,8 +190,8 @@ impl WorkloadParts {
         join_all(self.active_parts().iter().map(|part| part.driver.prepare_stop())).await;
         let result = self.stop_hung(None).await;
         if let state_after @ ObservedState::StoppedWithLeftovers { .. } = resulting_state(&result)
-            && let Some(part) = self.active_parts().iter().rfind(|part| part.driver.has_only_mounts_left())
-            && let Some(reason) = part.driver.describe_busy_mount().await
+            && let Some(part) = self.active_parts().iter().rfind(|part| part.driver.is_stop_blocked())
+            && let Some(reason) = part.driver.describe_blocked_stop().await
         {
             return Err(TaskError { reason, state_after: state_after.clone() });
         }
@@ -235,7 +235,8 @@ impl WorkloadParts {
         }
         let first_down = find_first_down(&states);
         let state = combine_states(names.zip(states).collect());
-        let is_partly_running = matches!(state, ObservedState::PartlyRunning { .. }) || self.has_busy_mount();
+        let is_partly_running =
+            matches!(state, ObservedState::PartlyRunning { .. }) || self.is_stop_blocked();
         self.note_stopped(state == ObservedState::Stopped);
         self.first_down_index
             .store(if is_partly_running { first_down } else { UNKNOWN_INDEX }, Ordering::Relaxed);
@@ -243,8 +244,8 @@ impl WorkloadParts {
     }
 
     /// Whether a part had only its file system left at the last reading of its state.
-    pub(super) fn has_busy_mount(&self) -> bool {
-        self.active_parts().iter().any(|part| part.driver.has_only_mounts_left())
+    pub(super) fn is_stop_blocked(&self) -> bool {
+        self.active_parts().iter().any(|part| part.driver.is_stop_blocked())
     }
 
     /// Calls `on_exit` whenever a part may have exited.

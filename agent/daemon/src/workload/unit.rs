@@ -230,11 +230,11 @@ impl PartBackend for UnitDriver {
         self.read_state().await
     }
 
-    fn has_only_mounts_left(&self) -> bool {
+    fn is_stop_blocked(&self) -> bool {
         !lock(&self.last_details).leftover_mounts.is_empty()
     }
 
-    async fn describe_busy_mount(&self) -> Option<String> {
+    async fn describe_blocked_stop(&self) -> Option<String> {
         let mount = lock(&self.last_details).leftover_mounts.first()?.clone();
         let work = async { self.shared.systemd().await?.mount_point(&mount).await };
         let mount_point = self.on_bus(STATUS_TIMEOUT, work).await.ok()?;

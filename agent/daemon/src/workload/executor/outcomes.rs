@@ -89,7 +89,7 @@ impl WorkloadExecutor {
             TaskOutcome::Stopped(Err(TaskError {
                 reason,
                 state_after: ObservedState::StoppedWithLeftovers { .. },
-            })) if entry.parts.has_busy_mount() => {
+            })) if entry.parts.is_stop_blocked() => {
                 vec![ExecutorReport::Workload(id, WorkloadReport::StopBlocked(reason))]
             }
             TaskOutcome::Stopped(result) => {
@@ -197,7 +197,7 @@ impl WorkloadExecutor {
         // If only the file system of a workload that ran here is left, the engine decides what happens. It can
         // restart the service even if that file system is in use.
         let can_restart_in_place = self.entries.get(&id).is_some_and(|entry| {
-            entry.parts.has_busy_mount() && (entry.is_stop_unconfirmed || !entry.exit_watcher.is_empty())
+            entry.parts.is_stop_blocked() && (entry.is_stop_unconfirmed || !entry.exit_watcher.is_empty())
         });
         let run_state = match state {
             ObservedState::Running => WorkloadRunState::Running,
@@ -296,7 +296,7 @@ impl WorkloadExecutor {
         let (Ok(state_after) | Err(TaskError { state_after, .. })) = &result;
         if let Some(reason) = &entry.failed_start_reason
             && let ObservedState::StoppedWithLeftovers { description } = state_after
-            && entry.parts.has_busy_mount()
+            && entry.parts.is_stop_blocked()
         {
             return WorkloadReport::StopBlocked(format!("{reason}, and {description}"));
         }
