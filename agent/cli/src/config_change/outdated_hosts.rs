@@ -61,7 +61,7 @@ pub(crate) fn with_next_revision<'a>(
 ///
 /// An absent host may have changes that this one has missed. A counter could then repeat that host's revision
 /// or stay below it, and the older files would win. So the number comes from the clock, unless that is behind.
-fn raise_revision(current: u32) -> u32 {
+pub(crate) fn raise_revision(current: u32) -> u32 {
     let now_s = u32::try_from(unix_now().as_secs()).unwrap_or(0);
     now_s.max(current.wrapping_add(1))
 }

@@ -65,9 +65,11 @@ pub(crate) fn remove(
     let changed = edit_or_advise_manual_push(before, |edit| {
         edit.remove_hosts(&names);
         // Without a running cluster, no agent sees the hosts leave. The higher revision shows that this
-        // removal has been checked.
-        if status.as_ref().is_none_or(|status| !status.quorate) {
-            edit.set_revision(cluster.revision.wrapping_add(1));
+        // removal has been checked. It also keeps a host that cannot be stopped now from sending its own files
+        // back when it boots.
+        let is_any_unreachable = leaving.iter().any(|leaving_host| leaving_host.connection_error.is_some());
+        if is_any_unreachable || status.as_ref().is_none_or(|status| !status.quorate) {
+            edit.set_revision(outdated_hosts::raise_revision(cluster.revision));
         }
         if let Some(site) = emptied_site {
             edit.remove_sites(&site.name);
