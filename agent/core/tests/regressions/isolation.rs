@@ -432,6 +432,34 @@ fn safe_2_a_closed_port_allows_a_power_off_only_with_a_majority_or_the_consent_o
     }
 }
 
+#[test]
+fn a_founder_that_is_still_isolated_rejoins_if_a_member_with_open_paths_remains() {
+    use DeviceReading::{Off, On};
+    let [b, c] = peers();
+    let mut text = config_text(3, "", &[]) + "[[storage]]\nname = \"lun\"\npath = \"/lun\"\n";
+    for host in ["a", "b", "c"] {
+        text += &format!(
+            "[[device]]\nname = \"san-{host}\"\nkind = \"agent\"\nfences = \"{host}\"\nagent = \"fence_san\"\n\
+             options = {{ plug = \"{host}\" }}\nproof = \"storage_revoked\"\nstorage = [\"lun\"]\nlevel = 2\n"
+        );
+    }
+    for (readings, rejoins) in [([Off, On, Off], true), ([Off, Off, Off], false), ([On, Off, On], false)] {
+        let mut bench = Bench::start(parse_cluster(&text), StateFileContent::Absent, START_MS);
+        for (id, reading) in (3..).zip(readings) {
+            let path =
+                VerifiedFencePath { identity: DeviceIdentity(String::new()), may_fence: true, reading };
+            bench.engine.handle_fence_path_test(DeviceId(id), Ok(path), Time(bench.now));
+        }
+        while !bench.engine.admitted() {
+            run_cold_start(&mut bench, 100, &[b, c], None);
+        }
+        bench.run_with_peers(3_000, &[b, c]);
+        let is_leaving =
+            bench.actions.iter().any(|(_, action)| matches!(action, EngineAction::FlushDisks(_)));
+        assert_eq!(is_leaving, rejoins, "{readings:?}");
+    }
+}
+
 /// An isolation covers the storage that was blocked at the time. A new configuration with more devices does
 /// not extend it.
 #[test]

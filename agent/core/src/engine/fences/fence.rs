@@ -46,6 +46,7 @@ impl Engine {
         self.read_power_ahead();
         self.open_closed_paths();
         self.unfence_self();
+        self.rejoin_if_paths_are_closed();
         self.update_quarantine_alarms();
         self.start_automatic_fences();
         self.drive_fences();

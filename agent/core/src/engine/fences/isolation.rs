@@ -69,17 +69,58 @@ impl Engine {
         if !self.cluster.isolation_blocks_clients(host) {
             return None;
         }
+        self.closed_level(host, since)
+    }
+
+    /// Returns the names of a complete level of devices that isolate `host`, if each has read `off` in a test
+    /// since `since`.
+    fn closed_level(&self, host: HostId, since: Time) -> Option<Vec<&str>> {
+        let effect = self.isolation_effect(host)?;
         let has_read_off = |id| {
             self.fences.path_test(id).is_some_and(|test| {
                 test.has_read_off && test.error.is_none() && test.last_success_at >= Some(since)
             })
         };
-        let ports = || self.reachable_fence_devices(host, FenceEffect::Network);
-        let ports_at = |level| ports().filter(move |(_, port)| port.level == level);
-        let closed_level = ports()
-            .map(|(_, port)| port.level)
-            .find(|level| ports_at(*level).all(|(id, _)| has_read_off(id)))?;
-        Some(ports_at(closed_level).map(|(_, port)| port.name.as_str()).collect())
+        let devices = || self.reachable_fence_devices(host, effect);
+        let devices_at = |level| devices().filter(move |(_, device)| device.level == level);
+        let closed_level = devices()
+            .map(|(_, device)| device.level)
+            .find(|level| devices_at(*level).all(|(id, _)| has_read_off(id)))?;
+        Some(devices_at(closed_level).map(|(_, device)| device.name.as_str()).collect())
+    }
+
+    /// Whether each device that can isolate `host` has read `on` in its last test.
+    fn has_open_paths(&self, host: HostId) -> bool {
+        let Some(effect) = self.isolation_effect(host) else { return true };
+        self.reachable_fence_devices(host, effect)
+            .all(|(id, _)| self.fences.path_test(id).is_some_and(|test| test.has_read_on))
+    }
+
+    /// Leaves and rejoins if this host has taken part in a cold start while the previous cluster's isolation
+    /// was still in place. Its paths are then opened as for any new incarnation.
+    pub(super) fn rejoin_if_paths_are_closed(&mut self) {
+        if !self.fences.may_have_closed_paths {
+            return;
+        }
+        let host = self.me.host;
+        if !self.is_unfenced_by_peers(host) || self.has_open_paths(host) {
+            self.fences.may_have_closed_paths = false;
+            return;
+        }
+        // Another member has to stay, or the hosts would only repeat the cold start.
+        let does_another_member_stay =
+            self.quorum.view().iter().any(|member| member.host != host && self.has_open_paths(member.host));
+        if self.closed_level(host, self.started_at).is_some()
+            && does_another_member_stay
+            && self.is_quorate(self.now)
+            && self.cluster.fencing.mode == FencingMode::Enforce
+            && self.busy_workloads().is_empty()
+            && !self.exit_state.has_begun()
+        {
+            self.leave_and_rejoin(
+                "this host is still isolated, so it rejoins to regain its storage or network",
+            );
+        }
     }
 
     /// Whether this host still has to open its own paths before it can be admitted. An admitted incarnation

@@ -93,6 +93,10 @@ pub(crate) struct FencingState {
     witness_vote_report: Option<(Seq, Time, Duration)>,
     #[serde(default)]
     power: PowerStates,
+    /// Whether this host was admitted in a cold start, and has not seen its paths open since. No coordinator
+    /// has then opened them.
+    #[serde(default)]
+    pub(in crate::engine) may_have_closed_paths: bool,
     /// The last manual fence or unfence of each host. Used only for status output, so snapshots omit it.
     #[serde(skip)]
     manual_orders: BTreeMap<HostId, manual::ManualFenceOrder>,

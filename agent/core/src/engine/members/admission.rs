@@ -276,6 +276,7 @@ impl Engine {
         self.membership.cold_start_seq = self.next_seq;
         self.prune_owed_power_ons_on_admission();
         self.schedule_local_site_power_ons();
+        self.fences.may_have_closed_paths = self.cold_start.lock().is_some();
         self.cold_start.clear();
 
         // This host does not know when the other voters began to join, so each gets a full `join_timeout`
