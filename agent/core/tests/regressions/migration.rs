@@ -198,6 +198,34 @@ fn a_guest_in_a_post_copy_migration_is_killed_only_after_its_source_has_lost_it(
 }
 
 #[test]
+fn a_failed_post_copy_migration_ends_on_its_source_only_after_its_target_is_confirmed_off() {
+    let [b, c] = peers();
+    let is_killed = |bench: &mut Bench| {
+        let failure = WorkloadReport::Guest(GuestReport::Condition(GuestCondition::PostCopyFailed));
+        bench.engine.handle_workload_report(VM, failure, Time(bench.now));
+        report_state(bench, WorkloadRunState::Paused);
+        take_guest_actions(bench).contains(&WorkloadAction::Kill)
+    };
+    for is_b_the_target in [true, false] {
+        let mut bench = with_guest_on_b();
+        report_state(&mut bench, WorkloadRunState::Running);
+        run_with_idle_peers(&mut bench, 1_000);
+        run_editing_b(&mut bench, 1_000, |heartbeat| {
+            if is_b_the_target {
+                heartbeat.busy_workloads.insert(VM);
+                heartbeat.placements.push(Placement { workload: VM, target: b }).unwrap();
+            }
+        });
+        bench.run_with_peers(5_000, &[c]);
+        assert!(!is_killed(&mut bench));
+
+        bench.confirm_off(HOST_B).unwrap();
+        bench.run_with_peers(500, &[c]);
+        assert_eq!(is_killed(&mut bench), is_b_the_target);
+    }
+}
+
+#[test]
 fn an_arriving_guest_survives_a_restart_of_the_agent_but_not_a_lasting_loss_of_quorum() {
     for regains_quorum in [true, false] {
         let mut bench = with_guest_on_b();

@@ -174,6 +174,11 @@ impl Engine {
     /// Handles the result of a poll if it shows a guest that is arriving or has arrived. Returns `false` if
     /// it does not, in which case the caller has to handle the result.
     pub(super) fn apply_guest_arrival(&mut self, id: WorkloadId, observed: &WorkloadRunState) -> bool {
+        if *observed == WorkloadRunState::Running
+            && let Some(guest) = self.workloads.guests.by_workload.get_mut(&id)
+        {
+            guest.has_lost_receiver = false;
+        }
         if self.workloads.is_held_locally(id) || !self.accepts_migrated_guest(id) {
             return false;
         }
@@ -219,11 +224,29 @@ impl Engine {
             || self.electorate.living_voters().any(may_be_sender);
         let is_stopping = matches!(self.workloads.phase(id), Some(WorkloadPhase::Stopping { .. }));
         if self.is_quorate(self.now) && !may_have_sender && !is_stopping {
-            let detail =
-                "the source of its post-copy migration was lost, with a part of its memory".to_owned();
-            self.record_workload_state(id, WorkloadState::Stopping, detail, None);
-            self.kill_workload(id);
+            self.kill_after_failed_post_copy(id, "source");
         }
+    }
+
+    /// Whether the host to which the guest was migrating is dead or isolated, so that a failed post-copy
+    /// migration can never be resumed.
+    pub(super) fn has_lost_post_copy_target(&self, id: WorkloadId) -> bool {
+        let is_busy_elsewhere = self.electorate.living_voters().any(|member| {
+            member != self.me
+                && self.is_busy_with_workload(member, id)
+                && !self.is_isolated_from_workload(member, id)
+        });
+        self.guest(id).is_some_and(|guest| guest.has_lost_receiver)
+            && self.workloads.is_running_locally(id)
+            && !self.is_unmanaged(id)
+            && !is_busy_elsewhere
+    }
+
+    pub(super) fn kill_after_failed_post_copy(&mut self, id: WorkloadId, lost_side: &str) {
+        let detail =
+            format!("the {lost_side} of its post-copy migration was lost, with a part of its memory");
+        self.record_workload_state(id, WorkloadState::Stopping, detail, None);
+        self.kill_workload(id);
     }
 
     /// Decides what to do with a guest that a poll has found. `was_arriving` says whether the previous poll
@@ -345,6 +368,8 @@ impl Engine {
                 && self.is_admitted()
                 && !self.exit_state.has_begun()
             {
+                // If the guest is held here, that member was its receiver rather than its sender.
+                self.guest_mut(id).has_lost_receiver = self.workloads.is_running_locally(id);
                 self.check_for_workload(id);
             }
         }

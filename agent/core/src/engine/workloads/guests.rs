@@ -76,6 +76,9 @@ pub(super) struct Guest {
     /// Whether libvirt reports that the guest's last process was powered off on purpose.
     #[serde(default)]
     pub(super) was_powered_off: bool,
+    /// Whether a member that was receiving the guest has been lost, and the guest has not run here since.
+    #[serde(default)]
+    pub(super) has_lost_receiver: bool,
 }
 
 impl Guest {
@@ -87,6 +90,7 @@ impl Guest {
         self.is_arriving = false;
         self.has_arrived = false;
         self.was_powered_off = false;
+        self.has_lost_receiver = false;
     }
 }
 
@@ -155,6 +159,9 @@ impl Engine {
         match condition {
             GuestCondition::ShutDown => self.apply_guest_shutdown(workload),
             GuestCondition::ArrivingByPostCopy => self.apply_post_copy_arrival(id),
+            GuestCondition::PostCopyFailed if self.has_lost_post_copy_target(id) => {
+                self.kill_after_failed_post_copy(id, "target");
+            }
             GuestCondition::Ordinary
             | GuestCondition::PoweredOff
             | GuestCondition::MigratedAway
