@@ -4,6 +4,8 @@
 //! first use, so a host whose workloads do not use systemd needs no connection.
 
 mod mounts;
+
+pub(crate) use mounts::{MountUser, WorkloadMount};
 mod states;
 mod stop_commands;
 mod transient;

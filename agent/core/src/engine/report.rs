@@ -362,7 +362,9 @@ impl Engine {
         };
 
         let mut busy_hosts = Vec::new();
-        if let Some(phase) = self.workloads.local_phases().get(&id) {
+        if let Some(phase) = self.workloads.local_phases().get(&id)
+            && !self.workloads.is_stopped_for_job(id)
+        {
             let reason = if is_migrating { BusyReason::Running } else { busy_reason_for_phase(*phase) };
             busy_hosts.push((self.me.host, reason));
         }
@@ -506,6 +508,7 @@ impl Engine {
                 | WorkloadPhase::PartRestartPending(_),
             ) => LocalWorkloadState::Starting,
             Some(WorkloadPhase::Running) => LocalWorkloadState::Running,
+            Some(_) if self.workloads.is_stopped_for_job(id) => LocalWorkloadState::Stopped,
             Some(WorkloadPhase::Stopping { .. }) => LocalWorkloadState::Stopping,
             None if self.has_failed_too_often(id) => LocalWorkloadState::Failed,
             None => LocalWorkloadState::Stopped,

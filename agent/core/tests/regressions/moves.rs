@@ -521,6 +521,24 @@ fn a_stop_that_cannot_unmount_starts_the_workload_again_only_after_an_order() {
 }
 
 #[test]
+fn safe_1_a_workload_that_is_stopped_for_a_job_keeps_its_claim() {
+    let mut bench = coordinator_running(&unrestricted_cluster(), &[WORKLOAD]);
+    set_desired_state(&mut bench, false);
+    bench.report(WorkloadReport::StopBlockedByJob("/data is in use by tar (pid 7)".to_owned()));
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::PartlyRunning("mounted".to_owned())));
+    bench.report(WorkloadReport::StopFailed("/data is still mounted".to_owned()));
+    bench.run_with_peers(1_000, &peers());
+    assert!(bench.last_heartbeat().busy_workloads.contains(WORKLOAD));
+    assert!(!bench.has_alarm("tar (pid 7)"));
+
+    bench.workload_actions.clear();
+    set_desired_state(&mut bench, true);
+    bench.run_with_peers(500, &peers());
+    assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Start)]);
+    assert!(!bench.has_alarm("tar (pid 7)"));
+}
+
+#[test]
 fn a_service_that_cannot_unmount_after_three_failures_starts_again_after_its_backoff() {
     let mut bench = coordinator_running(&unrestricted_cluster(), &[WORKLOAD]);
     for _ in 0..2 {

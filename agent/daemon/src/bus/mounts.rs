@@ -4,19 +4,40 @@ use std::collections::BTreeSet;
 
 use super::{ActiveState, BusError, SERVICE_INTERFACE, SystemdManager, UNIT_INTERFACE};
 
+/// The file systems that several hosts may mount from the same block device.
+const CLUSTER_FILE_SYSTEMS: [&str; 2] = ["gfs2", "ocfs2"];
+
 /// A mount that has to be unmounted when a workload stops.
+#[derive(Clone)]
 pub(crate) struct WorkloadMount {
     pub(crate) unit: String,
-    /// Whether a job outside the workload, such as a backup, requires the mount at the moment.
-    pub(crate) is_required_by_job: bool,
+    pub(crate) other_user: Option<MountUser>,
 }
 
-/// How the units outside a workload use one of its mounts.
-enum OutsideUse {
-    None,
-    RunningJob,
-    /// The mount is wanted at boot, or by a service that keeps running.
-    Permanent,
+/// A unit outside a workload that uses one of its mounts.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) enum MountUser {
+    /// An automount unit, which mounts the file system again at the next access.
+    Automount,
+    /// A running job, such as a backup.
+    Job,
+    /// This running service, which does not start at boot.
+    Service(String),
+}
+
+impl WorkloadMount {
+    pub(crate) fn is_required_by_other_unit(&self) -> bool {
+        matches!(self.other_user, Some(MountUser::Job | MountUser::Service(_)))
+    }
+}
+
+/// Whose a mount is.
+enum MountOwner {
+    Workload {
+        other_user: Option<MountUser>,
+    },
+    /// The file system stays mounted when the workload stops.
+    Host,
 }
 
 impl SystemdManager {
@@ -37,11 +58,12 @@ impl SystemdManager {
 
     /// Returns the mounts that have to be unmounted when `unit` stops, because nothing outside its workload
     /// needs them permanently. `workload_units` are in start order. A mount that several of them require
-    /// belongs to the first one, which stops last.
+    /// belongs to the first one, which stops last. `managed_units` are the units of all workloads.
     pub(crate) async fn exclusive_mounts(
         &self,
         unit: &str,
         workload_units: &[String],
+        managed_units: &[String],
     ) -> Result<Vec<WorkloadMount>, BusError> {
         let (mut services, mut mounts) = self.services_and_mounts(unit).await?;
         let mut workload_mounts = mounts.clone();
@@ -69,36 +91,70 @@ impl SystemdManager {
             // A nested mount always requires its parent mount. If the workload requires both, the parent is
             // still exclusive to it.
             dependents.retain(|name| !services.contains(name) && !workload_mounts.contains(name));
-            let is_required_by_job = match self.outside_use(&dependents).await? {
-                OutsideUse::None => false,
-                OutsideUse::RunningJob => true,
-                OutsideUse::Permanent => continue,
-            };
-            exclusive.push(WorkloadMount { unit: mount.clone(), is_required_by_job });
+            let owner = self.mount_owner(mount, &dependents, &services, managed_units).await?;
+            if let MountOwner::Workload { other_user } = owner {
+                exclusive.push(WorkloadMount { unit: mount.clone(), other_user });
+            }
         }
         Ok(exclusive)
     }
 
-    async fn outside_use(&self, units: &[String]) -> Result<OutsideUse, BusError> {
-        if !units.iter().all(|unit| unit.ends_with(".service")) {
-            return Ok(OutsideUse::Permanent);
+    /// Decides whose a mount is, from the units outside the workload that depend on it.
+    async fn mount_owner(
+        &self,
+        mount: &str,
+        dependents: &[String],
+        own_services: &[String],
+        managed_units: &[String],
+    ) -> Result<MountOwner, BusError> {
+        let (services, others): (Vec<&String>, Vec<&String>) =
+            dependents.iter().partition(|unit| unit.ends_with(".service"));
+        let mut other_user = None;
+        for unit in others {
+            if !unit.ends_with(".automount") || !self.is_for_one_host(mount).await? {
+                return Ok(MountOwner::Host);
+            }
+            other_user = Some(MountUser::Automount);
         }
-        let mut outside_use = OutsideUse::None;
-        for unit in units {
-            let (state, _) = self.state_with_job(unit).await?;
+        for service in services {
+            let (state, _) = self.state_with_job(service).await?;
             if matches!(state, ActiveState::Inactive | ActiveState::Failed) {
                 continue;
             }
-            // A `oneshot` service is `activating` for as long as it runs, and any other one while it starts.
-            let kind: String =
-                self.property(unit, &self.load_unit(unit).await?, SERVICE_INTERFACE, "Type").await?;
-            let is_job = (kind == "oneshot" && state == ActiveState::Activating)
-                || self.active_triggers(unit).await?.iter().any(|trigger| trigger.ends_with(".timer"));
-            if !is_job {
-                return Ok(OutsideUse::Permanent);
+            if self.is_job(service, &state).await? {
+                other_user = Some(MountUser::Job);
+                continue;
             }
-            outside_use = OutsideUse::RunningJob;
+            // A service that starts at boot mounts the file system on every host anyway. Another workload
+            // unmounts it when that workload stops.
+            let started_by = self.activating_units(service).await?;
+            let is_permanent =
+                managed_units.contains(service) || started_by.iter().any(|unit| !own_services.contains(unit));
+            if is_permanent || !self.is_for_one_host(mount).await? {
+                return Ok(MountOwner::Host);
+            }
+            if other_user != Some(MountUser::Job) {
+                other_user = Some(MountUser::Service(service.clone()));
+            }
         }
-        Ok(outside_use)
+        Ok(MountOwner::Workload { other_user })
+    }
+
+    async fn is_job(&self, service: &str, state: &ActiveState) -> Result<bool, BusError> {
+        let path = self.load_unit(service).await?;
+        let kind: String = self.property(service, &path, SERVICE_INTERFACE, "Type").await?;
+        // A `oneshot` service is `activating` for as long as it runs, and any other one while it starts.
+        if kind == "oneshot" && *state == ActiveState::Activating {
+            return Ok(true);
+        }
+        Ok(self.active_triggers(service).await?.iter().any(|trigger| trigger.ends_with(".timer")))
+    }
+
+    /// Whether mounting the file system on a second host could corrupt it, unlike a network share.
+    async fn is_for_one_host(&self, mount: &str) -> Result<bool, BusError> {
+        let path = self.load_unit(mount).await?;
+        let kind: String = self.property(mount, &path, "org.freedesktop.systemd1.Mount", "Type").await?;
+        let is_on_device = self.mount_source(mount).await?.starts_with("/dev/");
+        Ok(is_on_device && !CLUSTER_FILE_SYSTEMS.contains(&kind.as_str()))
     }
 }

@@ -162,12 +162,6 @@ impl Agent {
                 self.counters.work_refused_queue_full.increment();
             }
         }
-        if let Event::Desired(desired) = event {
-            let names = desired.stopped.iter().map(|workload| workload.name.clone()).collect();
-            if self.io_senders.workloads.try_send(ExecutorMessage::SetStoppedByOperator(names)).is_err() {
-                self.counters.work_refused_queue_full.increment();
-            }
-        }
         if matches!(event, Event::Alarm(alarm) if alarm.code == Some(AlarmCode::ConfigurationMismatch)) {
             // If the reload cannot start, the alarm still tells the operator what to do.
             let _ = self.begin_reload(self.cause_for_config_mismatch());

@@ -118,8 +118,8 @@ pub(super) struct SharedDriverState {
     /// threads, so only one lookup may run at a time.
     pub(super) last_file_lookup: Mutex<Option<JoinHandle<bool>>>,
     pub(super) system_files: SystemDiskWorker,
-    /// The names of the workloads that an operator has stopped.
-    pub(super) stopped_by_operator: std::sync::Mutex<Vec<String>>,
+    /// The systemd units of all workloads.
+    pub(super) managed_units: std::sync::Mutex<Vec<String>>,
 }
 
 impl SharedDriverState {
@@ -144,7 +144,7 @@ impl SharedDriverState {
             replica_keepers: ReplicaKeepers::default(),
             last_file_lookup: Mutex::default(),
             system_files: SystemDiskWorker::default(),
-            stopped_by_operator: std::sync::Mutex::default(),
+            managed_units: std::sync::Mutex::default(),
         }
     }
 
@@ -234,6 +234,10 @@ pub(super) trait PartBackend: Any + Send + Sync {
     fn can_interrupt_start(&self) -> bool {
         false
     }
+    /// Whether the part stays as it is while an earlier part restarts on this host.
+    fn outlasts_restart(&self) -> bool {
+        false
+    }
     /// Does as much of the coming stop as is possible while clients still use the workload.
     async fn prepare_stop(&self) {}
     /// Stops the part gracefully.
@@ -253,12 +257,16 @@ pub(super) trait PartBackend: Any + Send + Sync {
     async fn kill(&self) -> Result<(), String>;
     /// Reads the current state of the part.
     async fn status(&self) -> ObservedState;
-    /// Whether the part had stopped at the last reading of its state, except that its file system was still
-    /// mounted. Such a part can start again on this host.
+    /// Whether the part had no processes at the last reading of its state, but could not release a resource
+    /// such as its file system. Such a part can start again on this host.
     fn is_stop_blocked(&self) -> bool {
         false
     }
-    /// Names that file system, and the processes that use it.
+    /// Whether a running job, such as a backup, holds that resource.
+    fn is_stop_blocked_by_job(&self) -> bool {
+        false
+    }
+    /// Names that resource, and the processes that use it.
     async fn describe_blocked_stop(&self) -> Option<String> {
         None
     }
@@ -313,6 +321,10 @@ pub(super) struct PartContext<'a> {
 }
 
 impl PartContext<'_> {
+    pub(super) fn has_later_parts(&self) -> bool {
+        self.index + 1 < self.all_parts.len()
+    }
+
     pub(super) fn timeouts(&self) -> PartTimeouts {
         PartTimeouts {
             start: self.part.start_timeout.unwrap_or(DEFAULT_TIMEOUT),
@@ -473,6 +485,14 @@ impl PartDriver {
 
     pub(super) fn is_stop_blocked(&self) -> bool {
         self.0.is_stop_blocked()
+    }
+
+    pub(super) fn is_stop_blocked_by_job(&self) -> bool {
+        self.0.is_stop_blocked_by_job()
+    }
+
+    pub(super) fn outlasts_restart(&self) -> bool {
+        self.0.outlasts_restart()
     }
 
     pub(super) async fn describe_blocked_stop(&self) -> Option<String> {

@@ -33,6 +33,7 @@ use super::packages::PackageManagerWatch;
 use super::parts::WorkloadParts;
 use super::report::{ExecutorReport, not_begun_report};
 use super::task::{OrderPrecedence, RunningTask, TaskOutcome, TaskRequest, WorkloadTask, run_task};
+use super::unit::unit_names;
 use super::{WorkloadOptions, WorkloadSpec};
 use crate::service_checks::ServiceChecks;
 
@@ -69,8 +70,6 @@ pub(crate) enum ExecutorMessage {
     Reload(Arc<Cluster>, WorkloadSet),
     /// The workloads that an operator has marked as unmanaged, and whether fencing is disarmed.
     SetUnmanaged { unmanaged: WorkloadSet, is_disarmed: bool },
-    /// The names of the workloads that an operator has stopped.
-    SetStoppedByOperator(Vec<String>),
     /// The workloads whose files another host has just restored from a backup. Maps each name to the reason
     /// why this host must not start that workload.
     RestoredElsewhere(BTreeMap<String, String>),
@@ -288,7 +287,6 @@ impl WorkloadExecutor {
                 self.service_checks.suspend(unmanaged);
                 self.shared.options.addresses.set_disarmed(is_disarmed);
             }
-            ExecutorMessage::SetStoppedByOperator(names) => *lock(&self.shared.stopped_by_operator) = names,
             ExecutorMessage::RestoredElsewhere(obstacles) => {
                 self.can_start.restored_elsewhere = obstacles;
                 self.read_autostart();
@@ -326,6 +324,8 @@ impl WorkloadExecutor {
             entry.was_state_read = false;
             self.entries.insert(workload.id, entry);
         }
+        let parts = cluster.workloads.iter().flat_map(|workload| &workload.parts);
+        *lock(&self.shared.managed_units) = unit_names(parts.map(|part| &part.kind));
         self.shared.replica_keepers.configure(&cluster, self.me, &self.shared.options.run_dir, &self.reports);
         let guests =
             self.shared.guest_keeper.configure(&cluster, self.me, &self.shared, &self.keeper_messages.sender);

@@ -125,13 +125,18 @@ impl WorkloadParts {
                 // If the failed part may still be running, the rollback includes it. It is stopped first,
                 // because it depends on the earlier parts.
                 let may_run = *resulting_state(&started) != ObservedState::Stopped;
-                let started_parts =
-                    self.active_parts().get(..index + usize::from(may_run)).unwrap_or_default();
-                let rollback = stop_in_reverse(started_parts).await;
+                let rollback = self.roll_back_start(index + usize::from(may_run)).await;
                 return self.record_result(combine_failed_start(started, rollback));
             }
         }
         Ok(ObservedState::Running)
+    }
+
+    /// Stops the first `started_count` parts, and the later ones that a restart has left running.
+    async fn roll_back_start(&self, started_count: usize) -> Result<ObservedState, TaskError> {
+        let parts = self.active_parts().iter().enumerate();
+        let running = parts.filter(|(index, part)| *index < started_count || part.driver.outlasts_restart());
+        stop_in_reverse(&running.map(|(_, part)| part.clone()).collect::<Vec<_>>()).await
     }
 
     /// Restarts the hung part at index `from` and all parts after it. If `limit` is set, the hung part is
@@ -165,6 +170,9 @@ impl WorkloadParts {
         };
         let parts_to_stop = self.active_parts().get(from..).unwrap_or_default();
         for (index, part) in parts_to_stop.iter().enumerate().rev() {
+            if index > 0 && part.driver.outlasts_restart() {
+                continue;
+            }
             let hung = if index == 0 { limit.map(|stop_limit| HungPart { index, stop_limit }) } else { None };
             let stopped = stop_in_reverse_with_hung(std::slice::from_ref(part), hung).await;
             // The earlier parts may provide the storage of a file system that stays mounted, so they are left
@@ -243,9 +251,13 @@ impl WorkloadParts {
         state
     }
 
-    /// Whether a part had only its file system left at the last reading of its state.
+    /// Whether a part had only a resource such as its file system left at the last reading of its state.
     pub(super) fn is_stop_blocked(&self) -> bool {
         self.active_parts().iter().any(|part| part.driver.is_stop_blocked())
+    }
+
+    pub(super) fn is_stop_blocked_by_job(&self) -> bool {
+        self.active_parts().iter().any(|part| part.driver.is_stop_blocked_by_job())
     }
 
     /// Calls `on_exit` whenever a part may have exited.

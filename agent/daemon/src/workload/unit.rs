@@ -8,22 +8,22 @@
 //! - *external work*, such as a container or an NFS export, which continues without the unit's processes, so
 //!   that only the unit's stop commands can end it.
 
-use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicBool;
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use palisade_config::{PartKind, part};
-use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::sync::lock;
 
 mod autostart;
 mod external_work;
+mod marker;
 pub(super) mod mount_users;
 mod status;
 
 use autostart::{classify_autostart, describe_generator_start, is_wanted_by_generator};
+use marker::Marker;
 
 use super::cgroup::{Cgroup, mount_point};
 use super::driver::{
@@ -32,7 +32,10 @@ use super::driver::{
 };
 use super::parts::join_all;
 use super::{Autostart, ObservedState, STATUS_TIMEOUT};
-use crate::bus::{ActiveState, BusError, SystemdJobResult, SystemdManager, TransientUnit, UnitFileState};
+use crate::bus::{
+    ActiveState, BusError, MountUser, SystemdJobResult, SystemdManager, TransientUnit, UnitFileState,
+    WorkloadMount,
+};
 
 /// How long systemd may take to stop a unit that is being killed.
 const STOP_JOB_TIMEOUT_DURING_KILL: Duration = Duration::from_secs(2);
@@ -51,7 +54,6 @@ const KILL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct UnitDriver {
     shared: Arc<SharedDriverState>,
     name: String,
-    workload_name: String,
     /// The units of all parts of the workload, in start order. They may share mounts.
     workload_units: Vec<String>,
     /// The configured timeout. With `None`, systemd applies the unit's own timeout, which a service can
@@ -59,11 +61,10 @@ pub(super) struct UnitDriver {
     start_timeout: Option<Duration>,
     stop_timeout: Option<Duration>,
     last_details: Mutex<UnitDetails>,
-    /// Whether the unit has run on this host, and has not been seen completely stopped since.
-    has_run: AtomicBool,
-    /// A marker file that is created when the unit is seen to have external work, and removed when that work
-    /// has ended. A file is used because the agent may restart meanwhile.
-    external_work_marker: PathBuf,
+    /// Set once the unit has run on this host, until it is seen completely stopped.
+    run_marker: Marker,
+    /// Set once the unit is seen to have external work, until that work has ended.
+    external_work_marker: Marker,
 }
 
 /// What the last poll has found out about the unit. A kill relies on this, so that it works even if D-Bus
@@ -82,7 +83,7 @@ struct UnitDetails {
     /// container.
     runs_container_client: bool,
     /// The mounts that are left, if everything else of the unit has stopped.
-    leftover_mounts: Vec<String>,
+    leftover_mounts: Vec<WorkloadMount>,
 }
 
 /// Whether a command runs a container outside the caller's cgroup. With `--cgroups=split`, which Quadlet
@@ -102,11 +103,7 @@ impl PartSettings for part::Systemd {
         let driver =
             UnitDriver::new(context.shared.clone(), &self.unit, part.start_timeout, part.stop_timeout);
         let workload_units = unit_names(context.all_parts.iter().map(|part| &part.kind));
-        PartDriver::from(UnitDriver {
-            workload_name: context.workload_name.to_owned(),
-            workload_units,
-            ..driver
-        })
+        PartDriver::from(UnitDriver { workload_units, ..driver })
     }
 }
 
@@ -120,6 +117,8 @@ pub(super) fn unit_names<'a>(parts: impl Iterator<Item = &'a PartKind>) -> Vec<S
 #[async_trait]
 impl PartBackend for UnitDriver {
     async fn start(&self) -> Result<(), StartError> {
+        // Even a start that fails may have mounted a file system.
+        self.run_marker.set(true);
         let work = async {
             let systemd = self.shared.systemd().await?;
             // A unit stays active when its member services exit, and starting an active unit does nothing.
@@ -234,10 +233,19 @@ impl PartBackend for UnitDriver {
         !lock(&self.last_details).leftover_mounts.is_empty()
     }
 
+    fn is_stop_blocked_by_job(&self) -> bool {
+        let details = lock(&self.last_details);
+        details.leftover_mounts.iter().any(|mount| mount.other_user == Some(MountUser::Job))
+    }
+
     async fn describe_blocked_stop(&self) -> Option<String> {
-        let mount = lock(&self.last_details).leftover_mounts.first()?.clone();
-        let work = async { self.shared.systemd().await?.mount_point(&mount).await };
+        let mounts = lock(&self.last_details).leftover_mounts.clone();
+        let mount = mounts.iter().find(|mount| mount.is_required_by_other_unit()).or(mounts.first())?;
+        let work = async { self.shared.systemd().await?.mount_point(&mount.unit).await };
         let mount_point = self.on_bus(STATUS_TIMEOUT, work).await.ok()?;
+        if let Some(MountUser::Service(service)) = &mount.other_user {
+            return Some(format!("{service} requires {mount_point}"));
+        }
         Some(mount_users::describe(&self.shared, &self.name, &mount_point).await)
     }
 
@@ -295,16 +303,17 @@ impl UnitDriver {
         start_timeout: Option<Duration>,
         stop_timeout: Option<Duration>,
     ) -> Self {
-        let external_work_marker = shared.options.run_dir.join(format!("outside-work-{name}"));
+        let run_dir = &shared.options.run_dir;
+        let run_marker = Marker::new(run_dir.join(format!("has-run-{name}")));
+        let external_work_marker = Marker::new(run_dir.join(format!("outside-work-{name}")));
         Self {
             shared,
             name: name.to_owned(),
-            workload_name: String::new(),
             workload_units: Vec::new(),
             start_timeout,
             stop_timeout,
             last_details: Mutex::default(),
-            has_run: AtomicBool::new(false),
+            run_marker,
             external_work_marker,
         }
     }
@@ -332,13 +341,13 @@ impl UnitDriver {
                 return Ok(result);
             }
         }
-        let mounts = systemd.exclusive_mounts(&self.name, &self.workload_units).await?;
-        // SAFE-14: systemd would stop the job together with the mount, or with one of its parents. The next
-        // poll decides whether the mounts count as left over.
-        if mounts.iter().any(|mount| mount.is_required_by_job) {
+        let mounts = self.exclusive_mounts(systemd).await?;
+        // SAFE-14: systemd would stop the other unit together with the mount, or with one of its parents. The
+        // next poll decides whether the mounts count as left over.
+        if mounts.iter().any(WorkloadMount::is_required_by_other_unit) {
             return Ok(job);
         }
-        for mount in mounts {
+        for mount in mounts.iter().filter(|mount| self.is_responsible_for(mount)) {
             let result = unmount(systemd, &mount.unit).await?;
             if result != SystemdJobResult::Done {
                 job = result;
@@ -347,26 +356,23 @@ impl UnitDriver {
         Ok(job)
     }
 
+    async fn exclusive_mounts(&self, systemd: &SystemdManager) -> Result<Vec<WorkloadMount>, BusError> {
+        let managed_units = lock(&self.shared.managed_units).clone();
+        systemd.exclusive_mounts(&self.name, &self.workload_units, &managed_units).await
+    }
+
+    /// Whether the unit counts as stopped only once `mount` is gone. On a spare host, another user has mounted
+    /// the file system for itself.
+    fn is_responsible_for(&self, mount: &WorkloadMount) -> bool {
+        mount.other_user.is_none() || self.run_marker.is_set()
+    }
+
     /// Whether only the unit's stop commands can end its work.
     fn has_external_work(&self) -> bool {
         let details = lock(&self.last_details);
         details.runs_container_client
             || (details.is_active_without_processes && details.has_stop_command)
-            || self.external_work_marker.exists()
-    }
-
-    fn set_external_work_marker(&self, should_exist: bool) {
-        if self.external_work_marker.exists() == should_exist {
-            return;
-        }
-        let result = if should_exist {
-            std::fs::write(&self.external_work_marker, "")
-        } else {
-            PrivateFiles.remove(&self.external_work_marker)
-        };
-        if let Err(error) = result {
-            tracing::warn!(%error, file = %self.external_work_marker.display(), "cannot record whether a unit has work running outside its own processes");
-        }
+            || self.external_work_marker.is_set()
     }
 
     /// Stops the unit and waits for its stop commands. SAFE-1: they are never interrupted, because only they

@@ -5,11 +5,13 @@
 //! while the file system is mounted here (SAFE-1). So unless the workload is meant to stay stopped, this host
 //! abandons the move or the failover, and starts the workload again under the claim that it still holds. A
 //! workload that has failed too often first waits for its backoff (see `failures`).
+//!
+//! The same applies to any other resource that a part's stop program fails to release.
 
 use palisade_proto::{Duration, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
 
-use super::WorkloadPhase;
+use super::{WorkloadPhase, WorkloadTable};
 use crate::action::WorkloadRunState;
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode, WorkloadState};
@@ -24,11 +26,31 @@ pub(super) struct BlockedStop {
     /// The driver's description of the mount, and of the processes that use it.
     pub(super) cause: String,
     retry_at: Time,
+    /// Whether an operator has stopped the workload while a job holds its file system, as in a cold backup.
+    is_for_job: bool,
+}
+
+/// What keeps a stop from completing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum StopBlocker {
+    Job,
+    Other,
+}
+
+impl WorkloadTable {
+    /// Whether the workload is stopped as ordered, and only a job keeps its file system mounted. The job may
+    /// have given that order and be waiting for the result, so the status shows the workload as stopped.
+    /// SAFE-1: this host still keeps its claim.
+    pub(crate) fn is_stopped_for_job(&self, id: WorkloadId) -> bool {
+        self.is_marked_stopped(id)
+            && matches!(self.phase(id), Some(WorkloadPhase::Stopping { .. }))
+            && self.blocked_stops.get(&id).is_some_and(|blocked_stop| blocked_stop.is_for_job)
+    }
 }
 
 impl Engine {
     /// Handles a stop that has ended the workload's service, but has left its file system mounted.
-    pub(super) fn apply_blocked_stop(&mut self, id: WorkloadId, cause: &str) {
+    pub(super) fn apply_blocked_stop(&mut self, id: WorkloadId, cause: &str, blocker: StopBlocker) {
         match self.workloads.phase(id) {
             Some(WorkloadPhase::Stopping { is_kill: false, has_kill_failed: false }) => {}
             // The driver has cleaned up after a failed start or a crash.
@@ -52,9 +74,16 @@ impl Engine {
         let phase = WorkloadPhase::Stopping { is_kill: false, has_kill_failed: true };
         self.workloads.local_phases.insert(id, phase);
         self.workloads.moves.remove(&id);
-        let blocked_stop = BlockedStop { cause: cause.to_owned(), retry_at: self.now.after(RETRY_DELAY) };
-        self.workloads.blocked_stops.insert(id, blocked_stop);
+        let is_for_job = blocker == StopBlocker::Job && self.workloads.is_marked_stopped(id);
+        let retry_at = self.now.after(RETRY_DELAY);
+        self.workloads
+            .blocked_stops
+            .insert(id, BlockedStop { cause: cause.to_owned(), retry_at, is_for_job });
         self.has_unsent_changes = true;
+        if is_for_job {
+            self.record_workload_state(id, WorkloadState::Stopping, cause.to_owned(), None);
+            return;
+        }
 
         let detail = format!("the workload cannot leave this host: {cause}");
         self.workloads.note_failure_time(id, self.now);
@@ -103,10 +132,14 @@ impl Engine {
         }
         let Some(description) = self.describe_blocked_stop(id) else { return };
         let Some(safety_evidence) = self.broken_part_clearance(id) else { return };
-        if let Some(blocked_stop) = self.workloads.blocked_stops.get_mut(&id) {
-            blocked_stop.retry_at = self.now.after(RETRY_DELAY);
+        match self.workloads.blocked_stops.get_mut(&id) {
+            Some(blocked_stop) if !blocked_stop.is_for_job => {
+                blocked_stop.retry_at = self.now.after(RETRY_DELAY);
+                self.alarms.raise(&mut self.actions, (id, AlarmCode::WorkloadCannotLeave), description);
+            }
+            // The workload was not meant to leave this host.
+            Some(_) | None => self.forget_blocked_stop(id),
         }
-        self.alarms.raise(&mut self.actions, (id, AlarmCode::WorkloadCannotLeave), description);
         // SAFE-5: the workload starts when this intent has reached the disk.
         let workload = self.named_workload(id);
         let ticket = self.record_intent(record::StartIntended { workload, safety_evidence });
@@ -124,7 +157,7 @@ impl Engine {
         let host = self.host_name(self.me.host);
         let workload = self.named_workload(id);
         Some(format!(
-            "{host} could not release {workload}: {cause}. When the file system is no longer in use, run `palisade workload move {workload}`"
+            "{host} could not release {workload}: {cause}. When that is fixed, run `palisade workload move {workload}`"
         ))
     }
 }

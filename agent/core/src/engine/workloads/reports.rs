@@ -12,6 +12,7 @@ use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Time, WorkloadId};
 
+use super::blocked_stop::StopBlocker;
 use super::{BlockedStop, WorkloadPhase};
 use crate::action::{WorkloadReport, WorkloadRunState};
 use crate::engine::Engine;
@@ -76,7 +77,8 @@ impl Engine {
                 self.apply_stopped(id, detail);
             }
             WorkloadReport::StopFailed(error) => self.apply_stop_failure(id, &error),
-            WorkloadReport::StopBlocked(cause) => self.apply_blocked_stop(id, &cause),
+            WorkloadReport::StopBlocked(cause) => self.apply_blocked_stop(id, &cause, StopBlocker::Other),
+            WorkloadReport::StopBlockedByJob(cause) => self.apply_blocked_stop(id, &cause, StopBlocker::Job),
             WorkloadReport::StateObserved(observed) => {
                 let is_arrival = self.apply_guest_arrival(id, &observed);
                 if !is_arrival {
@@ -211,11 +213,14 @@ impl Engine {
     }
 
     pub(super) fn raise_not_killed_alarm(&mut self, id: WorkloadId, error: &str) {
+        if self.workloads.is_stopped_for_job(id) {
+            return;
+        }
         let workload = self.named_workload(id);
         let host = self.host_name(self.me.host);
         let message = match self.workloads.blocked_stops.get(&id) {
             Some(BlockedStop { cause, .. }) => format!(
-                "workload {workload} has not stopped completely on {host}: {cause}. No other host starts the workload until that file system is unmounted. End the processes that use it"
+                "workload {workload} has not stopped completely on {host}: {cause}. No other host starts the workload until that is fixed"
             ),
             None => format!(
                 "workload {workload} may still be running on {host}, because it cannot be killed: {error}. The agent keeps trying, and no host starts the workload until it has stopped. To let it move, reboot {host}, or run `palisade fence {host}` on another host"

@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 
 use palisade_config::{PartKind, Workload, part};
+use palisade_os::sync::lock;
 
 use super::CanStart;
 use crate::bus::BusError;
@@ -68,7 +69,8 @@ async fn devices_of_unit(
     let systemd = shared.systemd().await?;
     let mut devices = Vec::new();
     let workload_units = unit_names(workload.parts.iter().map(|part| &part.kind));
-    for mount in systemd.exclusive_mounts(unit, &workload_units).await? {
+    let managed_units = lock(&shared.managed_units).clone();
+    for mount in systemd.exclusive_mounts(unit, &workload_units, &managed_units).await? {
         devices.extend(device_path(&systemd.mount_source(&mount.unit).await?));
     }
     Ok(devices)

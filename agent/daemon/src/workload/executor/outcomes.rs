@@ -90,7 +90,12 @@ impl WorkloadExecutor {
                 reason,
                 state_after: ObservedState::StoppedWithLeftovers { .. },
             })) if entry.parts.is_stop_blocked() => {
-                vec![ExecutorReport::Workload(id, WorkloadReport::StopBlocked(reason))]
+                let report = if entry.parts.is_stop_blocked_by_job() {
+                    WorkloadReport::StopBlockedByJob(reason)
+                } else {
+                    WorkloadReport::StopBlocked(reason)
+                };
+                vec![ExecutorReport::Workload(id, report)]
             }
             TaskOutcome::Stopped(result) => {
                 let migrated = self.migrated_away_report(id);

@@ -4,12 +4,10 @@
 //! Another host may start the workload as soon as this host reports it as stopped. A unit therefore counts as
 //! stopped only if it has no processes, mounts or unfinished stop commands left.
 
-use std::sync::atomic::Ordering;
-
 use palisade_os::sync::lock;
 
 use super::{UnitDetails, UnitDriver, external_work, is_container_client};
-use crate::bus::{ActiveState, BusError, SystemdManager};
+use crate::bus::{ActiveState, BusError, SystemdManager, WorkloadMount};
 use crate::workload::cgroup::{Cgroup, mount_point};
 use crate::workload::{ObservedState, STATUS_TIMEOUT};
 
@@ -22,7 +20,7 @@ struct SystemdView {
     /// The state and cgroup path of each member service, in the order of `member_names`.
     member_states: Vec<(ActiveState, String)>,
     /// The mounts that exist only for this unit and are still mounted.
-    active_mounts: Vec<String>,
+    active_mounts: Vec<WorkloadMount>,
     is_between_restarts: bool,
     has_stop_command: bool,
     runs_container_client: bool,
@@ -57,7 +55,7 @@ impl UnitDriver {
             view.member_names.as_ref().is_some_and(Vec::is_empty) && is_active && !has_processes;
         if is_active {
             let has_detached_work = view.is_detached && !has_processes && member_states.is_empty();
-            self.set_external_work_marker(view.runs_container_client || has_detached_work);
+            self.external_work_marker.set(view.runs_container_client || has_detached_work);
         }
         *lock(&self.last_details) = UnitDetails {
             cgroups,
@@ -76,7 +74,7 @@ impl UnitDriver {
         }
         let state = combine_with_members(own_state, is_active, member_states);
         if state == ObservedState::Running {
-            self.has_run.store(true, Ordering::Relaxed);
+            self.run_marker.set(true);
         }
         if state != ObservedState::Stopped {
             return state;
@@ -84,13 +82,14 @@ impl UnitDriver {
         if view.is_stop_unfinished {
             return ObservedState::StoppedWithLeftovers { description: self.describe_unfinished_stop() };
         }
-        self.set_external_work_marker(false);
+        self.external_work_marker.set(false);
         if !view.active_mounts.is_empty() {
-            let description = format!("{} is still mounted", view.active_mounts.join(", "));
+            let names: Vec<&str> = view.active_mounts.iter().map(|mount| mount.unit.as_str()).collect();
+            let description = format!("{} is still mounted", names.join(", "));
             lock(&self.last_details).leftover_mounts = view.active_mounts;
             return ObservedState::StoppedWithLeftovers { description };
         }
-        self.has_run.store(false, Ordering::Relaxed);
+        self.run_marker.set(false);
         ObservedState::Stopped
     }
 
@@ -110,7 +109,7 @@ impl UnitDriver {
             has_stop_command && is_container_client(&systemd.start_command(&self.name).await?);
         let is_detached = has_stop_command && systemd.remains_after_exit(&self.name).await?;
         let is_stop_unfinished = active_state == ActiveState::Failed
-            && (runs_container_client || self.external_work_marker.exists())
+            && (runs_container_client || self.external_work_marker.is_set())
             && external_work::is_stop_unfinished(&systemd, &self.name).await?;
         Ok(SystemdView {
             active_state,
@@ -126,19 +125,16 @@ impl UnitDriver {
         })
     }
 
-    async fn active_mounts(&self, systemd: &SystemdManager) -> Result<Vec<String>, BusError> {
-        let mounts = systemd.exclusive_mounts(&self.name, &self.workload_units).await?;
-        // A job may keep the file system while no other host is about to take it over from this one. Such a
-        // job may itself have stopped the workload, for a cold backup.
-        let is_handover = self.has_run.load(Ordering::Relaxed)
-            && !lock(&self.shared.stopped_by_operator).contains(&self.workload_name);
-        if !is_handover && mounts.iter().any(|mount| mount.is_required_by_job) {
+    async fn active_mounts(&self, systemd: &SystemdManager) -> Result<Vec<WorkloadMount>, BusError> {
+        let mounts = self.exclusive_mounts(systemd).await?;
+        // A unit that requires one of the mounts also keeps its parents mounted.
+        if mounts.iter().any(|mount| mount.is_required_by_other_unit() && !self.is_responsible_for(mount)) {
             return Ok(Vec::new());
         }
         let mut active_mounts = Vec::new();
         for mount in mounts {
-            if systemd.is_active(&mount.unit).await? {
-                active_mounts.push(mount.unit);
+            if self.is_responsible_for(&mount) && systemd.is_active(&mount.unit).await? {
+                active_mounts.push(mount);
             }
         }
         Ok(active_mounts)
