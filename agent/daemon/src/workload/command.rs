@@ -6,6 +6,7 @@
 //! or session of their own. Either way they survive a restart of the agent, and the agent can kill all of
 //! them.
 
+mod blocked_stop;
 mod containment;
 mod conventions;
 mod status;
@@ -33,6 +34,7 @@ use super::helper_program::{HelperError, HelperKind, HelperProgram};
 use super::process::{EnvVar, OutputTarget, ProgramExit, ProgramSpec, RunError, run};
 use super::{Autostart, ObservedState};
 use crate::identity;
+use blocked_stop::HeldResource;
 use containment::ProcessContainment;
 pub(super) use conventions::{LSB, ProgramConventions};
 
@@ -70,13 +72,15 @@ pub(super) struct CommandDriver {
     /// A stop program that continues in the background, because it did not finish during a kill. The next
     /// kill waits for this program instead of interrupting it again.
     background_stop: Mutex<Option<JoinHandle<()>>>,
+    held_resource: Option<HeldResource>,
 }
 
 impl PartSettings for part::Command {
     fn create_driver(&self, context: PartContext<'_>) -> PartDriver {
         let argv = [self.start.clone(), self.stop.clone(), self.status.clone()];
         let timeouts = context.timeouts();
-        PartDriver::from(CommandDriver::new(
+        let has_later_parts = context.has_later_parts();
+        let driver = CommandDriver::new(
             context.shared.clone(),
             context.part_tag,
             context.workload_name,
@@ -84,118 +88,42 @@ impl PartSettings for part::Command {
             timeouts,
             LSB,
             Vec::new(),
-        ))
+        );
+        PartDriver::from(if has_later_parts { driver.holding_resource(None) } else { driver })
     }
 }
 
 #[async_trait]
 impl PartBackend for CommandDriver {
     async fn start(&self) -> Result<(), StartError> {
-        if self.conventions.started_variable.is_some() {
-            std::fs::write(self.started_marker(), "")
-                .map_err(|error| format!("{}: {error}", self.started_marker().display()))?;
-        }
-        self.containment.note_start();
-        if let ProcessTracking::SystemdUnits = self.shared.process_tracking {
-            return self.start_unit().await;
-        }
-        let cgroup = self
-            .cgroup()
-            .map(|cgroup| cgroup.open_procs_file())
-            .transpose()
-            .map_err(|error| error.to_string())?;
-        let output_file = self.output_file();
-        let output = OutputTarget::File(&output_file);
-        let timeout = self.timeouts().start;
-        let environment = &self.environment_for(timeout);
-        let program = ProgramSpec { argv: &self.start_argv, environment, cgroup, output, timeout };
-        let mut running = pin!(run(program));
-        let exit = loop {
-            match tokio::time::timeout(OUTPUT_CHECK_INTERVAL, &mut running).await {
-                Ok(exit) => break exit,
-                Err(_) => self.limit_output_file_size(),
-            }
-        };
-        match exit {
-            Ok(exit) => match exit.status.code() {
-                Some(code) if self.conventions.cannot_run_codes.contains(&code) => {
-                    self.kill_leftovers().await?;
-                    Err(self.cannot_run_error(code).await)
-                }
-                _ => require_success(&self.start_argv, &exit).map_err(StartError::Failed),
-            },
-            Err(error @ RunError::Spawn { .. }) => {
-                // Nothing has started, so the output file is removed. Its existence would mark the workload
-                // as having been started on this host.
-                drop(PrivateFiles.remove(&self.output_file()));
-                self.remove_started_marker();
-                Err(StartError::NotBegun(error.to_string()))
-            }
-            Err(error) => Err(StartError::Failed(error.to_string())),
-        }
+        if self.is_stop_blocked() { self.start_after_blocked_stop().await } else { self.start_part().await }
     }
 
     async fn stop(&self) -> Result<(), String> {
-        if let Some(cgroup) = self.cgroup() {
-            cgroup.continue_processes();
-        }
-        if let ProcessTracking::SystemdUnits = self.shared.process_tracking {
-            self.stop_unit().await?;
-            // systemd reports the stop job as done even if the stop program has failed. In that case the unit
-            // does not become inactive, which is what `was_started_this_boot` checks.
-            if self.conventions.started_variable.is_some() && self.was_started_this_boot().await {
-                let program = program_name(&self.stop_argv);
-                let unit = self.unit();
-                return Err(format!("{program}: failed. See `journalctl -u {unit}`"));
-            }
-        } else {
-            self.run_stop(self.timeouts().stop).await?;
-            // Processes that a stopped workload leaves behind could still write to its data.
-            self.kill_leftovers().await?;
-        }
-        self.remove_started_marker();
-        Ok(())
+        let result = self.stop_part().await;
+        self.detect_blocked_stop(result).await
     }
 
     async fn kill(&self) -> Result<(), String> {
-        self.kill_leftovers().await?;
-        if let ProcessTracking::SystemdUnits = self.shared.process_tracking {
-            self.cancel_start().await;
-        }
-        self.await_background_stop(TIMEOUT_DURING_KILL).await?;
-        let status_result = self.run_status_program(TIMEOUT_DURING_KILL).await;
-        let is_dead = status_result.as_ref().is_ok_and(|status| self.conventions.reports_dead(*status));
-        if is_dead && self.was_never_seen_running().await {
-            // The pid file may be left over from an earlier boot, or from a service that died right after its
-            // start. The service may also be running outside its cgroup with a broken status program. The
-            // stop program handles all of these cases.
-            self.run_stop(TIMEOUT_DURING_KILL).await?;
-            self.containment.note_cleaned_up();
-            return Ok(());
-        }
-        match self.interpret_status(status_result) {
-            ObservedState::Unknown { .. } | ObservedState::StatusProgramMissing { .. } => return Ok(()),
-            ObservedState::Stopped => {}
-            // The part has survived the kill, so its processes belong to another program, such as a container
-            // engine. Only the stop program can end them.
-            ObservedState::Running
-            | ObservedState::Paused
-            | ObservedState::StoppedWithLeftovers { .. }
-            | ObservedState::PartlyRunning { .. } => {
-                let started_at = Instant::now();
-                let stopped = self.run_stop(TIMEOUT_DURING_KILL).await;
-                if stopped.is_err() && started_at.elapsed() >= TIMEOUT_DURING_KILL {
-                    self.begin_background_stop().await;
-                }
-                stopped?;
-            }
-        }
-        self.remove_started_marker();
-        Ok(())
+        let result = self.kill_part().await;
+        // The caller reads the state next, which shows whether the resource is still held.
+        if self.is_stop_blocked() { Ok(()) } else { result }
     }
 
     async fn status(&self) -> ObservedState {
-        self.poll_state().await
+        let state = self.poll_state().await;
+        match &self.held_resource {
+            Some(resource) => resource.interpret(state),
+            None => state,
+        }
+    }
+
+    fn is_stop_blocked(&self) -> bool {
+        self.held_resource.as_ref().is_some_and(HeldResource::is_stop_blocked)
+    }
+
+    async fn describe_blocked_stop(&self) -> Option<String> {
+        Some(self.held_resource.as_ref()?.describe(self).await)
     }
 
     async fn may_be_killed_early(&self) -> bool {
@@ -267,7 +195,112 @@ impl CommandDriver {
             status_timeout_count: AtomicU32::new(0),
             containment,
             background_stop: Mutex::new(None),
+            held_resource: None,
         }
+    }
+
+    async fn start_part(&self) -> Result<(), StartError> {
+        if self.conventions.started_variable.is_some() {
+            std::fs::write(self.started_marker(), "")
+                .map_err(|error| format!("{}: {error}", self.started_marker().display()))?;
+        }
+        self.containment.note_start();
+        if let ProcessTracking::SystemdUnits = self.shared.process_tracking {
+            return self.start_unit().await;
+        }
+        let cgroup = self
+            .cgroup()
+            .map(|cgroup| cgroup.open_procs_file())
+            .transpose()
+            .map_err(|error| error.to_string())?;
+        let output_file = self.output_file();
+        let output = OutputTarget::File(&output_file);
+        let timeout = self.timeouts().start;
+        let environment = &self.environment_for(timeout);
+        let program = ProgramSpec { argv: &self.start_argv, environment, cgroup, output, timeout };
+        let mut running = pin!(run(program));
+        let exit = loop {
+            match tokio::time::timeout(OUTPUT_CHECK_INTERVAL, &mut running).await {
+                Ok(exit) => break exit,
+                Err(_) => self.limit_output_file_size(),
+            }
+        };
+        match exit {
+            Ok(exit) => match exit.status.code() {
+                Some(code) if self.conventions.cannot_run_codes.contains(&code) => {
+                    self.kill_leftovers().await?;
+                    Err(self.cannot_run_error(code).await)
+                }
+                _ => require_success(&self.start_argv, &exit).map_err(StartError::Failed),
+            },
+            Err(error @ RunError::Spawn { .. }) => {
+                // Nothing has started, so the output file is removed. Its existence would mark the workload
+                // as having been started on this host.
+                drop(PrivateFiles.remove(&self.output_file()));
+                self.remove_started_marker();
+                Err(StartError::NotBegun(error.to_string()))
+            }
+            Err(error) => Err(StartError::Failed(error.to_string())),
+        }
+    }
+
+    async fn stop_part(&self) -> Result<(), String> {
+        if let Some(cgroup) = self.cgroup() {
+            cgroup.continue_processes();
+        }
+        if let ProcessTracking::SystemdUnits = self.shared.process_tracking {
+            self.stop_unit().await?;
+            // systemd reports the stop job as done even if the stop program has failed. In that case the unit
+            // does not become inactive, which is what `was_started_this_boot` checks.
+            if self.conventions.started_variable.is_some() && self.was_started_this_boot().await {
+                let program = program_name(&self.stop_argv);
+                let unit = self.unit();
+                return Err(format!("{program}: failed. See `journalctl -u {unit}`"));
+            }
+        } else {
+            self.run_stop(self.timeouts().stop).await?;
+            // Processes that a stopped workload leaves behind could still write to its data.
+            self.kill_leftovers().await?;
+        }
+        self.remove_started_marker();
+        Ok(())
+    }
+
+    async fn kill_part(&self) -> Result<(), String> {
+        self.kill_leftovers().await?;
+        if let ProcessTracking::SystemdUnits = self.shared.process_tracking {
+            self.cancel_start().await;
+        }
+        self.await_background_stop(TIMEOUT_DURING_KILL).await?;
+        let status_result = self.run_status_program(TIMEOUT_DURING_KILL).await;
+        let is_dead = status_result.as_ref().is_ok_and(|status| self.conventions.reports_dead(*status));
+        if is_dead && self.was_never_seen_running().await {
+            // The pid file may be left over from an earlier boot, or from a service that died right after its
+            // start. The service may also be running outside its cgroup with a broken status program. The
+            // stop program handles all of these cases.
+            self.run_stop(TIMEOUT_DURING_KILL).await?;
+            self.containment.note_cleaned_up();
+            return Ok(());
+        }
+        match self.interpret_status(status_result) {
+            ObservedState::Unknown { .. } | ObservedState::StatusProgramMissing { .. } => return Ok(()),
+            ObservedState::Stopped => {}
+            // The part has survived the kill, so its processes belong to another program, such as a container
+            // engine. Only the stop program can end them.
+            ObservedState::Running
+            | ObservedState::Paused
+            | ObservedState::StoppedWithLeftovers { .. }
+            | ObservedState::PartlyRunning { .. } => {
+                let started_at = Instant::now();
+                let stopped = self.run_stop(TIMEOUT_DURING_KILL).await;
+                if stopped.is_err() && started_at.elapsed() >= TIMEOUT_DURING_KILL {
+                    self.begin_background_stop().await;
+                }
+                stopped?;
+            }
+        }
+        self.remove_started_marker();
+        Ok(())
     }
 
     pub(super) fn timeouts(&self) -> PartTimeouts {
@@ -351,7 +384,7 @@ impl CommandDriver {
         *self.background_stop.lock().await = Some(task);
     }
 
-    pub(super) async fn await_background_stop(&self, limit: Duration) -> Result<(), String> {
+    async fn await_background_stop(&self, limit: Duration) -> Result<(), String> {
         let mut background_stop = self.background_stop.lock().await;
         if let Some(task) = background_stop.as_mut()
             && tokio::time::timeout(limit, task).await.is_err()

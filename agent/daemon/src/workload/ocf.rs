@@ -8,7 +8,6 @@
 mod check;
 mod dns;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -16,11 +15,8 @@ use async_trait::async_trait;
 use palisade_config::part;
 
 use super::command::{CommandDriver, ProgramConventions};
-use super::driver::{
-    PartBackend, PartContext, PartDriver, PartSettings, PartTimeouts, SharedDriverState, StartError,
-};
+use super::driver::{PartBackend, PartContext, PartDriver, PartSettings, PartTimeouts, StartError};
 use super::process::{self, EnvVar, ProgramSpec};
-use super::unit::mount_users;
 use super::{Autostart, ObservedState, PartSpec};
 use dns::DnsServer;
 
@@ -65,12 +61,7 @@ struct OcfDriver {
     /// The timeouts to use if the metadata has none.
     fallback_timeouts: PartTimeouts,
     was_polled: AtomicBool,
-    /// The mounted directory, if the resource is a file system whose users the resource agent does not kill.
-    unforced_mount: Option<String>,
-    /// Whether that file system has stayed mounted after the last stop.
-    is_mount_busy: AtomicBool,
     dns_server: Option<DnsServer>,
-    shared: Arc<SharedDriverState>,
 }
 
 impl PartSettings for part::Ocf {
@@ -80,7 +71,10 @@ impl PartSettings for part::Ocf {
         let fallback_timeouts = context.timeouts();
         let name = instance_name(context.workload_name, context.index);
         let dns_server = DnsServer::of(self, &context);
-        let command = CommandDriver::new(
+        let mount_point = self.options.get("directory").filter(|_| self.agent == "Filesystem").cloned();
+        // A DNS record holds nothing on this host.
+        let may_hold_resource = mount_point.is_some() || (context.has_later_parts() && dns_server.is_none());
+        let mut command = CommandDriver::new(
             context.shared.clone(),
             context.part_tag,
             context.workload_name,
@@ -89,6 +83,9 @@ impl PartSettings for part::Ocf {
             OCF,
             environment(self, &name),
         );
+        if may_hold_resource {
+            command = command.holding_resource(mount_point);
+        }
         PartDriver::from(OcfDriver {
             command,
             metadata_argv: [program, "meta-data".to_owned()],
@@ -96,10 +93,7 @@ impl PartSettings for part::Ocf {
             part: context.part.clone(),
             fallback_timeouts,
             was_polled: false.into(),
-            unforced_mount: unforced_mount(self),
-            is_mount_busy: false.into(),
             dns_server,
-            shared: context.shared.clone(),
         })
     }
 }
@@ -107,17 +101,19 @@ impl PartSettings for part::Ocf {
 #[async_trait]
 impl PartBackend for OcfDriver {
     async fn start(&self) -> Result<(), StartError> {
-        if self.is_stop_blocked() {
-            // A stop program that an earlier kill has left running could unmount the file system again.
-            self.command.await_background_stop(Duration::MAX).await?;
-            self.is_mount_busy.store(false, Ordering::Relaxed);
+        // A record that has outlasted a restart needs no update, which would fail without its server.
+        if self.outlasts_restart() && self.monitor().await == ObservedState::Running {
+            return Ok(());
         }
         self.command.start().await
     }
 
+    fn outlasts_restart(&self) -> bool {
+        self.dns_server.is_some() && self.command.was_started()
+    }
+
     async fn stop(&self) -> Result<(), String> {
-        let result = self.command.stop().await;
-        self.accept_busy_mount(result).await
+        self.command.stop().await
     }
 
     async fn kill(&self) -> Result<(), String> {
@@ -126,8 +122,7 @@ impl PartBackend for OcfDriver {
         if self.dns_server.is_some() {
             self.command.remove_started_marker();
         }
-        // The caller reads the state next, which shows whether the file system is still mounted.
-        if self.is_stop_blocked() { Ok(()) } else { result }
+        result
     }
 
     async fn status(&self) -> ObservedState {
@@ -136,24 +131,15 @@ impl PartBackend for OcfDriver {
         if !self.was_polled.swap(true, Ordering::Relaxed) {
             self.autostart().await;
         }
-        let state = self.monitor().await;
-        if state == ObservedState::Stopped {
-            self.is_mount_busy.store(false, Ordering::Relaxed);
-        }
-        match &self.unforced_mount {
-            Some(directory) if self.is_stop_blocked() => {
-                ObservedState::StoppedWithLeftovers { description: format!("{directory} is still mounted") }
-            }
-            Some(_) | None => state,
-        }
+        self.monitor().await
     }
 
     fn is_stop_blocked(&self) -> bool {
-        self.is_mount_busy.load(Ordering::Relaxed)
+        self.command.is_stop_blocked()
     }
 
     async fn describe_blocked_stop(&self) -> Option<String> {
-        Some(mount_users::describe(&self.shared, &self.command.unit(), self.unforced_mount.as_ref()?).await)
+        self.command.describe_blocked_stop().await
     }
 
     async fn watch_for_exit(&self, on_exit: &(dyn Fn() + Sync)) {
@@ -198,18 +184,6 @@ impl OcfDriver {
         ObservedState::Running
     }
 
-    /// Turns a stop that could not unmount the file system into a stop with leftovers. A kill would not help.
-    async fn accept_busy_mount(&self, stop_result: Result<(), String>) -> Result<(), String> {
-        if stop_result.is_err()
-            && self.unforced_mount.is_some()
-            && self.command.status().await == ObservedState::Running
-        {
-            self.is_mount_busy.store(true, Ordering::Relaxed);
-            return Ok(());
-        }
-        stop_result
-    }
-
     async fn read_metadata(&self) -> Result<String, String> {
         let program = ProgramSpec {
             argv: &self.metadata_argv,
@@ -240,13 +214,6 @@ impl OcfDriver {
             status: from_metadata("monitor", self.fallback_timeouts.status),
         }
     }
-}
-
-/// Returns the directory of a `Filesystem` resource that may not kill the processes which use it.
-fn unforced_mount(ocf: &part::Ocf) -> Option<String> {
-    let force_unmount = ocf.options.get("force_unmount")?;
-    let is_unforced = ["false", "no", "off", "0"].contains(&force_unmount.to_ascii_lowercase().as_str());
-    if ocf.agent == "Filesystem" && is_unforced { ocf.options.get("directory").cloned() } else { None }
 }
 
 /// Extracts the timeout of an action from a resource agent's metadata.
@@ -324,10 +291,12 @@ fn base_environment(ocf: &part::Ocf, name: &str) -> Vec<EnvVar> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use palisade_config::PartKind;
     use palisade_proto::WorkloadId;
 
-    use super::super::driver::ProcessTracking;
+    use super::super::driver::{ProcessTracking, SharedDriverState};
     use super::super::{WorkloadOptions, WorkloadSpec};
     use super::*;
     use crate::testing::{TempDir, run_async};
