@@ -20,16 +20,13 @@ use crate::config_files::{CONFIG_PATH, load_config_with_text};
 use crate::host_facts::{HostFacts, gather};
 use crate::hosts::{ConnectionPurpose, HostConnections, TargetHost, from_cluster, root_keys};
 
-/// Returns `text` with the revision that this push must have.
-///
-/// Fails if another host has a higher revision. The local host has then missed a change, and the push would
-/// undo that change.
-pub(crate) fn with_next_revision<'a>(
+/// Returns the local revision, or fails if another host has a higher one. The local host has then missed a
+/// change, and a push would undo that change.
+pub(crate) fn check_no_missed_change(
     hosts: &HostConnections,
     host_facts: &[HostFacts],
     cluster: &Cluster,
-    text: &'a [u8],
-) -> Result<Cow<'a, [u8]>, CommandError> {
+) -> Result<u32, CommandError> {
     let local_revision = cluster.revision.max(active_config().map_or(0, |active| active.cluster().revision));
     let revisions = hosts
         .all()
@@ -42,6 +39,17 @@ pub(crate) fn with_next_revision<'a>(
              {name}. To undo that change instead, set `revision = {newest}` in [cluster] on this host, then run the same command again"
         )));
     }
+    Ok(local_revision)
+}
+
+/// Returns `text` with the revision that this push must have. Fails if this host has missed a change.
+pub(crate) fn with_next_revision<'a>(
+    hosts: &HostConnections,
+    host_facts: &[HostFacts],
+    cluster: &Cluster,
+    text: &'a [u8],
+) -> Result<Cow<'a, [u8]>, CommandError> {
+    let local_revision = check_no_missed_change(hosts, host_facts, cluster)?;
     // `text` may be an older copy, for example from version control. Its revision is raised to the local one,
     // because the revision must never decrease.
     let next_revision =

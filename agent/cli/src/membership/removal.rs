@@ -51,7 +51,10 @@ pub(crate) fn remove(
     }
     check_hosts_are_dispensable(cluster, removed_hosts)?;
     let hosts = HostConnections::connect_available(others)?;
-    let status = super::cluster_status(&gather(&hosts, [])?)?;
+    let host_facts = gather(&hosts, [])?;
+    // The push checks this too, but only after the revision may have been raised below.
+    outdated_hosts::check_no_missed_change(&hosts, &host_facts, cluster)?;
+    let status = super::cluster_status(&host_facts)?;
     let leaving = leaving
         .into_iter()
         .map(|host| LeavingHost::examine(host, &hosts, status.as_ref()))
@@ -65,8 +68,8 @@ pub(crate) fn remove(
     let changed = edit_or_advise_manual_push(before, |edit| {
         edit.remove_hosts(&names);
         // Without a running cluster, no agent sees the hosts leave. The higher revision shows that this
-        // removal has been checked. It also keeps a host that cannot be stopped now from sending its own files
-        // back when it boots.
+        // removal has been checked. An unreachable host needs a higher revision too, or it could send its own
+        // files back when it boots.
         let is_any_unreachable = leaving.iter().any(|leaving_host| leaving_host.connection_error.is_some());
         if is_any_unreachable || status.as_ref().is_none_or(|status| !status.quorate) {
             edit.set_revision(outdated_hosts::raise_revision(cluster.revision));
