@@ -100,8 +100,7 @@ impl PartBackend for CommandDriver {
     }
 
     async fn stop(&self) -> Result<(), String> {
-        let result = self.stop_part().await;
-        self.detect_blocked_stop(result).await
+        self.stop_or_mark_blocked().await
     }
 
     async fn kill(&self) -> Result<(), String> {

@@ -1,11 +1,11 @@
 //! Handles a part whose stop program cannot release a resource, such as a file system that is in use.
 //!
-//! A kill does not help, because the part has no processes. The parts after it have already stopped, and no
-//! other host may start them (SAFE-1). The stop is therefore reported as *blocked*, so that the engine starts
+//! The part has no processes that the agent could kill. The parts after it have already stopped, and no other
+//! host may start them (SAFE-1). The stop is therefore reported as *blocked*, so that the engine starts
 //! the workload again on this host.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::{CommandDriver, program_name};
 use crate::workload::ObservedState;
@@ -62,17 +62,22 @@ impl CommandDriver {
         self
     }
 
-    /// Turns a stop that could not release the resource into a blocked stop.
-    pub(super) async fn detect_blocked_stop(&self, mut result: Result<(), String>) -> Result<(), String> {
+    /// Stops the part. If that cannot release its resource, the stop is marked as blocked instead of failing.
+    pub(super) async fn stop_or_mark_blocked(&self) -> Result<(), String> {
+        let started_at = Instant::now();
+        let mut result = self.stop_part().await;
         let Some(resource) = &self.held_resource else { return result };
-        if !self.runs_without_processes().await {
+        // A stop that is only slow can still finish in the background of a kill. An unmount that is retried
+        // until its timeout cannot.
+        let may_be_slow = || resource.mount_point.is_none() && started_at.elapsed() >= self.timeouts().stop;
+        if may_be_slow() || !self.runs_without_processes().await {
             return result;
         }
         // systemd hides a failure of the stop program, and skips that program if the unit's start has failed.
         if result.is_ok() {
             result = self.run_stop(self.timeouts().stop).await;
         }
-        if result.is_err() && self.runs_without_processes().await {
+        if result.is_err() && !may_be_slow() && self.runs_without_processes().await {
             resource.set_stop_blocked(true);
             return Ok(());
         }
