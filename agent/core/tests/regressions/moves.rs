@@ -11,6 +11,7 @@ use palisade_core::action::{
     OrderRequest, RequestRefusedError, WorkloadAction, WorkloadReport, WorkloadRunState,
 };
 use palisade_core::persisted::{PersistedState, PreviousHost, StateFileContent};
+use palisade_core::status::LocalWorkloadState;
 use palisade_ladder::DeviceReading;
 use palisade_proto::message::{HealthClass, Placement};
 use palisade_proto::{Heartbeat, HostId, Incarnation, Time, WorkloadId};
@@ -513,6 +514,8 @@ fn a_drain_that_cannot_unmount_keeps_the_workload_and_tries_again_later() {
 fn a_stop_that_cannot_unmount_starts_the_workload_again_only_after_an_order() {
     let mut bench = coordinator_running(&unrestricted_cluster(), &[WORKLOAD]);
     set_desired_state(&mut bench, false);
+    // The second stop ends the earlier parts gracefully.
+    assert_eq!(actions_after_blocked_stop(&mut bench), [(WORKLOAD, WorkloadAction::Stop)]);
     assert_eq!(actions_after_blocked_stop(&mut bench), []);
     assert!(bench.last_heartbeat().busy_workloads.contains(WORKLOAD));
     set_desired_state(&mut bench, true);
@@ -520,13 +523,30 @@ fn a_stop_that_cannot_unmount_starts_the_workload_again_only_after_an_order() {
     assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Start)]);
 }
 
-#[test]
-fn safe_1_a_workload_that_is_stopped_for_a_job_keeps_its_claim() {
+/// Returns a test bench in which an operator has stopped the workload while a job holds its file system. The
+/// first kill that follows a poll is in progress.
+fn stopped_for_job() -> Bench {
     let mut bench = coordinator_running(&unrestricted_cluster(), &[WORKLOAD]);
     set_desired_state(&mut bench, false);
-    bench.report(WorkloadReport::StopBlockedByJob("/data is in use by tar (pid 7)".to_owned()));
+    for expected in [LocalWorkloadState::Stopping, LocalWorkloadState::Stopped] {
+        bench.report(WorkloadReport::StopBlockedByJob("/data is in use by tar (pid 7)".to_owned()));
+        assert_eq!(bench.engine.status(Time(bench.now)).workloads[0].local_state, expected);
+    }
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::PartlyRunning("mounted".to_owned())));
+    bench
+}
+
+#[test]
+fn a_file_system_that_stays_mounted_after_its_job_raises_an_alarm() {
+    let mut bench = stopped_for_job();
     bench.report(WorkloadReport::StopFailed("/data is still mounted".to_owned()));
+    assert!(bench.has_alarm("has not stopped completely"));
+}
+
+#[test]
+fn safe_1_a_workload_that_is_stopped_for_a_job_keeps_its_claim() {
+    let mut bench = stopped_for_job();
+    bench.report(WorkloadReport::StopBlockedByJob("/data is still mounted".to_owned()));
     bench.run_with_peers(1_000, &peers());
     assert!(bench.last_heartbeat().busy_workloads.contains(WORKLOAD));
     assert!(!bench.has_alarm("tar (pid 7)"));

@@ -38,6 +38,8 @@ pub(super) struct WorkloadParts {
     /// The index of the first part that was down while others were running, or [`UNKNOWN_INDEX`]. With this
     /// index, the next start does not have to poll a part that may take a minute to answer.
     first_down_index: AtomicUsize,
+    /// Whether a stop was blocked since the last start. The next stop then continues with the earlier parts.
+    was_stop_blocked: AtomicBool,
 }
 
 /// The value that stands for `None` in the atomic `first_down_index`. It is larger than any valid index.
@@ -78,6 +80,7 @@ impl WorkloadParts {
             changes: Mutex::default(),
             are_all_stopped: AtomicBool::new(false),
             first_down_index: AtomicUsize::new(UNKNOWN_INDEX),
+            was_stop_blocked: AtomicBool::new(false),
         }
     }
 
@@ -100,6 +103,7 @@ impl WorkloadParts {
         mut stop_signal: StopSignal,
     ) -> Result<ObservedState, TaskError> {
         self.are_all_stopped.store(false, Ordering::Relaxed);
+        self.was_stop_blocked.store(false, Ordering::Relaxed);
         for part in self.active_parts().iter().skip(from + 1) {
             part.driver.prepare_start();
         }
@@ -196,7 +200,15 @@ impl WorkloadParts {
 
     pub(super) async fn stop(&self) -> Result<ObservedState, TaskError> {
         join_all(self.active_parts().iter().map(|part| part.driver.prepare_stop())).await;
-        let result = self.stop_hung(None).await;
+        let mut result = self.stop_hung(None).await;
+        if self.was_stop_blocked.swap(self.is_stop_blocked(), Ordering::Relaxed) && self.is_stop_blocked() {
+            let mut other_parts = self.active_parts().to_vec();
+            other_parts.retain(|part| !part.driver.is_stop_blocked());
+            let stopped = stop_in_reverse(&other_parts).await;
+            if *resulting_state(&stopped) != ObservedState::Stopped {
+                result = stopped;
+            }
+        }
         if let state_after @ ObservedState::StoppedWithLeftovers { .. } = resulting_state(&result)
             && let Some(part) = self.active_parts().iter().rfind(|part| part.driver.is_stop_blocked())
             && let Some(reason) = part.driver.describe_blocked_stop().await
@@ -257,7 +269,8 @@ impl WorkloadParts {
     }
 
     pub(super) fn is_stop_blocked_by_job(&self) -> bool {
-        self.active_parts().iter().any(|part| part.driver.is_stop_blocked_by_job())
+        let mut blocked_parts = self.active_parts().iter().filter(|part| part.driver.is_stop_blocked());
+        self.is_stop_blocked() && blocked_parts.all(|part| part.driver.is_stop_blocked_by_job())
     }
 
     /// Calls `on_exit` whenever a part may have exited.
@@ -286,6 +299,7 @@ impl WorkloadParts {
         self.are_all_stopped.store(is_stopped, Ordering::Relaxed);
         if is_stopped {
             *self.changes() = PartChanges::default();
+            self.was_stop_blocked.store(false, Ordering::Relaxed);
         }
     }
 

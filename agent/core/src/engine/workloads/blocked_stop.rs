@@ -6,13 +6,13 @@
 //! abandons the move or the failover, and starts the workload again under the claim that it still holds. A
 //! workload that has failed too often first waits for its backoff (see `failures`).
 //!
-//! The same applies to any other resource that a part's stop program fails to release.
+//! Any other resource that a part's stop program fails to release is treated like such a file system.
 
 use palisade_proto::{Duration, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
 
 use super::{WorkloadPhase, WorkloadTable};
-use crate::action::WorkloadRunState;
+use crate::action::{WorkloadAction, WorkloadRunState};
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode, WorkloadState};
 
@@ -20,14 +20,23 @@ use crate::record::{self, AlarmCode, WorkloadState};
 /// service.
 const RETRY_DELAY: Duration = Duration::secs(300);
 
-/// A stop that has left a file system mounted.
+/// A stop that has left a resource behind, such as a mounted file system.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct BlockedStop {
-    /// The driver's description of the mount, and of the processes that use it.
+    /// The driver's description of the resource, and of the processes that use it.
     pub(super) cause: String,
     retry_at: Time,
-    /// Whether an operator has stopped the workload while a job holds its file system, as in a cold backup.
-    is_for_job: bool,
+    state: BlockedStopState,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum BlockedStopState {
+    /// The stop has failed, which an operator has to know.
+    Failed,
+    /// The workload is meant to stay stopped, so a second stop ends the parts before the blocked one.
+    StoppingEarlierParts,
+    /// All parts have stopped as ordered, and a job still holds the file system, as in a cold backup.
+    HeldByJob,
 }
 
 /// What keeps a stop from completing.
@@ -44,15 +53,45 @@ impl WorkloadTable {
     pub(crate) fn is_stopped_for_job(&self, id: WorkloadId) -> bool {
         self.is_marked_stopped(id)
             && matches!(self.phase(id), Some(WorkloadPhase::Stopping { .. }))
-            && self.blocked_stops.get(&id).is_some_and(|blocked_stop| blocked_stop.is_for_job)
+            && self.blocked_stop_state(id) == Some(BlockedStopState::HeldByJob)
+    }
+
+    fn blocked_stop_state(&self, id: WorkloadId) -> Option<BlockedStopState> {
+        self.blocked_stops.get(&id).map(|blocked_stop| blocked_stop.state)
+    }
+
+    /// Notes that a stop or a kill has failed for another reason than a job.
+    pub(super) fn note_stop_failed(&mut self, id: WorkloadId) {
+        if let Some(blocked_stop) = self.blocked_stops.get_mut(&id) {
+            blocked_stop.state = BlockedStopState::Failed;
+        }
     }
 }
 
 impl Engine {
-    /// Handles a stop that has ended the workload's service, but has left its file system mounted.
+    /// Handles a stop that has ended the workload's service, but has left a resource behind.
     pub(super) fn apply_blocked_stop(&mut self, id: WorkloadId, cause: &str, blocker: StopBlocker) {
+        let previous_state = self.workloads.blocked_stop_state(id);
+        let mut state = BlockedStopState::Failed;
         match self.workloads.phase(id) {
-            Some(WorkloadPhase::Stopping { is_kill: false, has_kill_failed: false }) => {}
+            Some(WorkloadPhase::Stopping { is_kill: false, has_kill_failed: false }) => {
+                let is_second_stop = previous_state == Some(BlockedStopState::StoppingEarlierParts);
+                if self.workloads.is_marked_stopped(id) && !is_second_stop {
+                    self.note_blocked_stop(id, cause, BlockedStopState::StoppingEarlierParts);
+                    return self.push_workload_action(id, WorkloadAction::Stop);
+                }
+                if is_second_stop && blocker == StopBlocker::Job {
+                    state = BlockedStopState::HeldByJob;
+                }
+            }
+            // Each poll is followed by a kill, which unmounts the file system once the job has ended.
+            Some(WorkloadPhase::Stopping { is_kill: true, .. })
+                if blocker == StopBlocker::Job && previous_state == Some(BlockedStopState::HeldByJob) =>
+            {
+                let phase = WorkloadPhase::Stopping { is_kill: true, has_kill_failed: true };
+                self.workloads.local_phases.insert(id, phase);
+                return;
+            }
             // The driver has cleaned up after a failed start or a crash.
             Some(WorkloadPhase::Starting | WorkloadPhase::Running) => {
                 self.forget_service(id);
@@ -74,13 +113,9 @@ impl Engine {
         let phase = WorkloadPhase::Stopping { is_kill: false, has_kill_failed: true };
         self.workloads.local_phases.insert(id, phase);
         self.workloads.moves.remove(&id);
-        let is_for_job = blocker == StopBlocker::Job && self.workloads.is_marked_stopped(id);
-        let retry_at = self.now.after(RETRY_DELAY);
-        self.workloads
-            .blocked_stops
-            .insert(id, BlockedStop { cause: cause.to_owned(), retry_at, is_for_job });
+        self.note_blocked_stop(id, cause, state);
         self.has_unsent_changes = true;
-        if is_for_job {
+        if state == BlockedStopState::HeldByJob {
             self.record_workload_state(id, WorkloadState::Stopping, cause.to_owned(), None);
             return;
         }
@@ -92,6 +127,11 @@ impl Engine {
         if self.workloads.is_marked_stopped(id) {
             self.raise_not_killed_alarm(id, cause);
         }
+    }
+
+    fn note_blocked_stop(&mut self, id: WorkloadId, cause: &str, state: BlockedStopState) {
+        let retry_at = self.now.after(RETRY_DELAY);
+        self.workloads.blocked_stops.insert(id, BlockedStop { cause: cause.to_owned(), retry_at, state });
     }
 
     /// Starts the workloads whose stop was blocked, and forgets the blocked stops that no longer matter.
@@ -133,7 +173,7 @@ impl Engine {
         let Some(description) = self.describe_blocked_stop(id) else { return };
         let Some(safety_evidence) = self.broken_part_clearance(id) else { return };
         match self.workloads.blocked_stops.get_mut(&id) {
-            Some(blocked_stop) if !blocked_stop.is_for_job => {
+            Some(blocked_stop) if blocked_stop.state == BlockedStopState::Failed => {
                 blocked_stop.retry_at = self.now.after(RETRY_DELAY);
                 self.alarms.raise(&mut self.actions, (id, AlarmCode::WorkloadCannotLeave), description);
             }

@@ -203,6 +203,7 @@ impl Engine {
             self.apply_ended(id, error);
             return;
         }
+        self.workloads.note_stop_failed(id);
         if !is_kill {
             self.kill_workload(id);
             return;
@@ -213,9 +214,6 @@ impl Engine {
     }
 
     pub(super) fn raise_not_killed_alarm(&mut self, id: WorkloadId, error: &str) {
-        if self.workloads.is_stopped_for_job(id) {
-            return;
-        }
         let workload = self.named_workload(id);
         let host = self.host_name(self.me.host);
         let message = match self.workloads.blocked_stops.get(&id) {

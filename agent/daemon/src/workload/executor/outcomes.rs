@@ -305,6 +305,11 @@ impl WorkloadExecutor {
         {
             return WorkloadReport::StopBlocked(format!("{reason}, and {description}"));
         }
+        if let ObservedState::StoppedWithLeftovers { description } = state_after
+            && entry.parts.is_stop_blocked_by_job()
+        {
+            return WorkloadReport::StopBlockedByJob(description.clone());
+        }
         let failed_start_reason = &mut entry.failed_start_reason;
         match (failed_start_reason.take(), stop_report(result)) {
             (Some(reason), WorkloadReport::Stopped | WorkloadReport::KilledAfterFailedStop(_)) => {
