@@ -151,6 +151,12 @@ impl Engine {
             .collect();
 
         for &id in &active_workloads {
+            if new.workload(id).is_none() && self.workloads.is_stopped_for_job(id) {
+                return Err(format!(
+                    "workload {} cannot be removed while a job uses its file system on this host: wait until that job has ended",
+                    self.named_workload(id)
+                ));
+            }
             if new.workload(id).is_none() && !self.may_hand_back_to_libvirt(id) {
                 return Err(format!(
                     "workload {} was removed from the configuration while it runs on this host: first run `palisade workload stop`",
