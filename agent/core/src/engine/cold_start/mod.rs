@@ -134,6 +134,12 @@ impl PowerReadings {
     fn has_off_reading(&self) -> bool {
         !self.read_off_at.is_empty()
     }
+
+    /// Whether `device` has read `off`, and a later reading is in flight. SAFE-4: that reading may be `on`, and
+    /// a fence that starts now would not see it.
+    fn is_rechecking_off(&self, device: DeviceId) -> bool {
+        self.read_off_at.contains_key(&device) && self.in_flight.values().any(|(other, _)| *other == device)
+    }
 }
 
 impl ColdStart {

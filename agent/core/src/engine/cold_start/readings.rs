@@ -272,10 +272,21 @@ impl Engine {
     /// reading would be independent of it.
     pub(in crate::engine) fn has_read_off_ahead(&self, host: HostId, device: DeviceId) -> bool {
         let Some(readings) = self.cold_start.power_readings.get(&host) else { return false };
-        let Some(&read_off_at) = readings.read_off_at.get(&device) else { return false };
+        let Some(latest) = readings.read_off_at.get(&device) else { return false };
         let Some(last_heartbeat) = self.last_accepted(host) else { return false };
         let min_age = MAX_FALSE_OFF_DURATION.min(self.read_ahead_lead_time());
-        read_off_at > last_heartbeat.received_at && self.now >= read_off_at.after(min_age)
+        let mut off_times =
+            readings.consecutive_off_readings.get(&device).into_iter().flatten().chain([latest]);
+        !readings.is_rechecking_off(device)
+            && off_times.any(|time| *time > last_heartbeat.received_at && self.now >= time.after(min_age))
+    }
+
+    /// Whether a device of `host` has read `off`, and its next reading is about to arrive. Waiting for that
+    /// reading is faster than a fence that starts without the earlier one.
+    pub(in crate::engine) fn is_rechecking_power_off(&self, host: HostId) -> bool {
+        self.cold_start.power_readings.get(&host).is_some_and(|readings| {
+            readings.read_off_at.keys().any(|device| readings.is_rechecking_off(*device))
+        })
     }
 
     /// Discards the result of the read-ahead once a fence has used it. The fence's own readings supersede it.

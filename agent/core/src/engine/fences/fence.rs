@@ -253,6 +253,7 @@ impl Engine {
         victims.sort_by_key(|victim| {
             Reverse(self.heartbeat_of(*victim).map_or(0, |heartbeat| heartbeat.busy_workloads.len()))
         });
+        victims.retain(|victim| !self.is_rechecking_power_off(victim.host));
         self.start_fences_of(victims);
         let budget_alarm = self.describe_spent_budget();
         self.alarms.set(&mut self.actions, AlarmCode::FenceBudgetSpent, budget_alarm);
