@@ -66,6 +66,14 @@ fn tolerated_faults_do_no_harm() {
     assert_seeds_pass(sim::Plot::FenceDelay, (0..40).chain(regression_seeds));
 }
 
+/// SAFE-9: a joining host that cannot kill a workload, and hears no cluster, reports that workload as busy.
+#[test]
+fn a_host_joins_with_a_workload_that_it_cannot_kill() {
+    for seed in [254_659_603, 254_669_054, 254_670_413] {
+        assert_eq!(sim::run(seed, false).failure, None, "seed {seed}");
+    }
+}
+
 /// I7: a fenced host is powered on again, even if the order is repeated, the sender reboots, leaves or
 /// freezes, or the quorum is lost.
 #[test]
@@ -205,7 +213,10 @@ fn seeds_with_sites_pass() {
         2_090_929,
         // In these two histories, a host is fenced, and the rest of its site is lost before the host is
         // proven to be off.
-        2_748_366, 2_908_569,
+        2_748_366,
+        2_908_569,
+        // A fence starts while a reading is in flight that will show an earlier `off` to be false.
+        254_659_979,
     ];
     assert_seeds_pass(sim::Plot::Sites, (0..60).chain(regression_seeds));
     #[rustfmt::skip]

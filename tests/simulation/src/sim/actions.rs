@@ -61,7 +61,7 @@ impl SimWorld {
         match action {
             EngineAction::SaveState(saved) => self.machines[host].saved_state = Some(*saved),
             EngineAction::SendHeartbeat(heartbeat) => {
-                self.check_first_heartbeat(host);
+                self.check_first_heartbeat(host, &heartbeat);
                 if let Some(process) = &mut self.machines[host].process {
                     process.first_heartbeat_at.get_or_insert(self.now);
                 }

@@ -466,13 +466,19 @@ impl SimWorld {
     }
 
     /// SAFE-9: a host that is not yet a member must not send heartbeats while any workload still runs on it.
-    pub(super) fn check_first_heartbeat(&mut self, host: usize) {
+    /// If it has tried in vain to kill the workload, it may instead report that workload as busy.
+    pub(super) fn check_first_heartbeat(&mut self, host: usize, heartbeat: &palisade_proto::Heartbeat) {
+        /// The agent's 10 s, less a margin for a fast clock.
+        const MIN_KILL_ATTEMPT_MS: u64 = 9_000;
+
         let machine = &self.machines[host];
-        let is_joining = machine
-            .process
-            .as_ref()
-            .is_some_and(|process| !process.engine.admitted() && !process.engine.is_leaving());
-        if let Some(id) = machine.workload_runs.keys().next().filter(|_| is_joining) {
+        let Some(process) = &machine.process else { return };
+        if process.engine.admitted() || process.engine.is_leaving() {
+            return;
+        }
+        let has_given_up = self.now >= process.started_at + ms(MIN_KILL_ATTEMPT_MS);
+        let is_excused = |id: WorkloadId| has_given_up && heartbeat.busy_workloads.contains(id);
+        if let Some(id) = machine.workload_runs.keys().find(|id| !is_excused(**id)) {
             self.fail(format!("SAFE-9: {} speaks un-admitted while w{id} runs on it", HOST_NAMES[host]));
         }
     }

@@ -46,6 +46,7 @@ pub(super) struct SimWorkloadRun {
 
 pub(super) struct AgentProcess {
     pub(super) id: u64,
+    pub(super) started_at: Micros,
     /// When this process sent its first heartbeat.
     pub(super) first_heartbeat_at: Option<Micros>,
     pub(super) engine: Engine,
