@@ -195,7 +195,9 @@ fn restores_and_standby_timeouts_lose_no_data() {
 /// "Lost storage" in `witness/proto/PROTOCOL.md`.
 #[test]
 fn safe_8_storage_loss_keeps_quorum_and_fence_limit() {
-    assert_seeds_pass(sim::Plot::LostStorage, 0..12);
+    // An agent crashes after it has failed to kill a guest, and the storage returns before the host is fenced.
+    let regression_seeds = [254_650_186, 254_650_379];
+    assert_seeds_pass(sim::Plot::LostStorage, (0..12).chain(regression_seeds));
 }
 
 /// SAFE-2, SAFE-8, SAFE-11: all invariants hold with two sites, and each scripted scenario passes a few

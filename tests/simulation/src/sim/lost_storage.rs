@@ -14,6 +14,7 @@ use palisade_proto::WorkloadId;
 
 use super::event::SimEvent;
 use super::faults::{BmcMode, Fault, FaultTimeline};
+use super::machine::RunPhase;
 use super::timeline::add_mixed_faults;
 use super::world::SimWorld;
 use super::{ClusterSetup, HOST_NAMES, Micros, Rng, ms};
@@ -82,7 +83,7 @@ impl SimStorage {
         self.losses.insert(host, hangs);
     }
 
-    pub(super) fn restore(&mut self, host: usize) {
+    fn restore(&mut self, host: usize) {
         self.losses.remove(&host);
     }
 
@@ -98,6 +99,15 @@ impl SimStorage {
 }
 
 impl SimWorld {
+    /// Gives `host` its storage back. A killed guest that was stuck on its I/O then exits without another kill.
+    pub(super) fn restore_storage(&mut self, host: usize) {
+        let storage = &self.storage;
+        self.machines[host]
+            .workload_runs
+            .retain(|id, run| run.phase != RunPhase::Killing || !storage.hangs(host, *id));
+        self.storage.restore(host);
+    }
+
     /// Reports the storage state of each guest to the agent, as the `palisade keep-guests` process does in
     /// production.
     pub(super) fn read_guest_storage(&mut self, host: usize, process: u64) {
