@@ -106,7 +106,9 @@ fn safe_1_a_failed_stop_does_not_hide_running_parts() {
         );
         let TaskError { reason, state_after } = start(&workload).await.unwrap_err();
         assert!(reason.contains("part 2 (command): ") && reason.contains("part 1 (command): "), "{reason}");
-        assert!(matches!(state_after, ObservedState::Unknown { .. }), "{state_after:?}");
+        assert!(matches!(state_after, ObservedState::StoppedWithLeftovers { .. }), "{state_after:?}");
+        assert!(workload.is_stop_blocked());
+        assert_ne!(workload.kill().await.unwrap_err().state_after, ObservedState::Stopped);
     });
 }
 
