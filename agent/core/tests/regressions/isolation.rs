@@ -23,9 +23,8 @@ use palisade_ladder::{
 use palisade_proto::message::MemberPresence;
 use palisade_proto::{Incarnation, Time, WorkloadId};
 
-use crate::cold_start::run_cold_start;
 use crate::common::{
-    Bench, HOST_B, HOST_C, START_MS, WITNESS, admitted_state, config_text, incarnation, parse_cluster,
+    Bench, HOST_B, HOST_C, START_MS, admitted_state, config_text, incarnation, parse_cluster,
     past_cold_start, peers,
 };
 use crate::pending_power_offs::run_with_bmcs;
@@ -355,109 +354,6 @@ fn a_cold_start_reads_only_power_devices() {
     bench.advance(8_000);
     let read: Vec<DeviceId> = bench.device_orders.iter().map(|order| order.device).collect();
     assert!(read.contains(&BMC) && !read.contains(&SAN), "{read:?}");
-}
-
-/// The device that closes the switch port of host c.
-const PORT: DeviceId = DeviceId(3);
-
-/// Returns a test bench in which host a has just booted, and finds the switch port of c in the given state.
-fn after_blackout(extra_config: &str, port: DeviceReading) -> Bench {
-    let tables = format!(
-        "{}[[device]]\nname = \"port-c\"\nkind = \"agent\"\nfences = \"c\"\nagent = \"fence_port\"\n\
-         options = {{ plug = 3 }}\nproof = \"network_cut\"\nlevel = 2\n",
-        config_text(3, extra_config, &[])
-    );
-    let mut bench = Bench::start(parse_cluster(&tables), StateFileContent::Absent, START_MS);
-    let path = VerifiedFencePath { identity: DeviceIdentity("c".to_owned()), may_fence: true, reading: port };
-    bench.engine.handle_fence_path_test(PORT, Ok(path), Time(bench.now));
-    bench
-}
-
-/// Runs a cold start with the `locked` hosts. The port of c reads `off`, and all hosts have power until they
-/// are ordered off. Returns the commands that have switched a device.
-fn run_with_closed_port(
-    bench: &mut Bench,
-    ms: u64,
-    locked: &[Incarnation],
-) -> Vec<(DeviceId, DeviceCommand)> {
-    let mut commands = Vec::new();
-    for _ in 0..ms / 100 {
-        if bench.engine.admitted() {
-            bench.run_with_peers(100, locked);
-        } else {
-            run_cold_start(bench, 100, locked, None);
-        }
-        for order in std::mem::take(&mut bench.device_orders) {
-            let response = if order.command == DeviceCommand::Read {
-                let is_off = match commands.iter().rfind(|(device, _)| *device == order.device) {
-                    Some((_, command)) => *command == DeviceCommand::Off,
-                    None => order.device == PORT,
-                };
-                DeviceResponse::Reading(if is_off { DeviceReading::Off } else { DeviceReading::On })
-            } else {
-                assert!(order.send_until > Some(Time(bench.now)), "the driver may send {order:?}");
-                commands.push((order.device, order.command));
-                DeviceResponse::Acknowledged
-            };
-            bench.answer_order(&order, response);
-        }
-    }
-    commands
-}
-
-/// The previous cluster has closed the switch port of c, so c can never take part in the cold start.
-#[test]
-fn a_cold_start_powers_off_a_host_behind_a_closed_port_and_then_opens_the_port() {
-    let [b, _] = peers();
-    let mut bench = after_blackout("", DeviceReading::Off);
-    let commands = run_with_closed_port(&mut bench, 120_000, &[b]);
-    assert!(bench.engine.admitted());
-    assert_eq!(commands[0], (BMC, DeviceCommand::Off));
-    assert!(commands.contains(&(PORT, DeviceCommand::On)), "{commands:?}");
-    assert!(commands.contains(&(BMC, DeviceCommand::On)), "{commands:?}");
-}
-
-#[test]
-fn safe_2_a_closed_port_allows_a_power_off_only_with_a_majority_or_the_consent_of_the_witness() {
-    let [b, _] = peers();
-    for (extra_config, port, locked) in [
-        ("", DeviceReading::On, &[b][..]),
-        ("", DeviceReading::Unknown, &[b]),
-        ("", DeviceReading::Off, &[]),
-        (WITNESS, DeviceReading::Off, &[b]),
-    ] {
-        let mut bench = after_blackout(extra_config, port);
-        assert_eq!(run_with_closed_port(&mut bench, 60_000, locked), []);
-        assert_eq!(bench.has_alarm("still isolated by port-c"), port == DeviceReading::Off);
-    }
-}
-
-#[test]
-fn a_founder_that_is_still_isolated_rejoins_if_a_member_with_open_paths_remains() {
-    use DeviceReading::{Off, On};
-    let [b, c] = peers();
-    let mut text = config_text(3, "", &[]) + "[[storage]]\nname = \"lun\"\npath = \"/lun\"\n";
-    for host in ["a", "b", "c"] {
-        text += &format!(
-            "[[device]]\nname = \"san-{host}\"\nkind = \"agent\"\nfences = \"{host}\"\nagent = \"fence_san\"\n\
-             options = {{ plug = \"{host}\" }}\nproof = \"storage_revoked\"\nstorage = [\"lun\"]\nlevel = 2\n"
-        );
-    }
-    for (readings, rejoins) in [([Off, On, Off], true), ([Off, Off, Off], false), ([On, Off, On], false)] {
-        let mut bench = Bench::start(parse_cluster(&text), StateFileContent::Absent, START_MS);
-        for (id, reading) in (3..).zip(readings) {
-            let path =
-                VerifiedFencePath { identity: DeviceIdentity(String::new()), may_fence: true, reading };
-            bench.engine.handle_fence_path_test(DeviceId(id), Ok(path), Time(bench.now));
-        }
-        while !bench.engine.admitted() {
-            run_cold_start(&mut bench, 100, &[b, c], None);
-        }
-        bench.run_with_peers(3_000, &[b, c]);
-        let is_leaving =
-            bench.actions.iter().any(|(_, action)| matches!(action, EngineAction::FlushDisks(_)));
-        assert_eq!(is_leaving, rejoins, "{readings:?}");
-    }
 }
 
 /// An isolation covers the storage that was blocked at the time. A new configuration with more devices does

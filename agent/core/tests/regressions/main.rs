@@ -22,6 +22,7 @@ mod autostart;
 mod budget;
 mod cluster;
 mod cold_start;
+mod cold_start_isolated;
 mod cold_start_workloads;
 mod common;
 mod concurrent_orders;
