@@ -315,6 +315,14 @@ impl DeviceAttempt {
         }
     }
 
+    /// Stops counting an `off` from before the fence as the first of the required readings.
+    pub(crate) fn forget_earlier_off(&mut self) {
+        if std::mem::take(&mut self.device.read_off_before_fence) {
+            // The length of the current streak was chosen in reliance on that reading.
+            self.off_streak = None;
+        }
+    }
+
     pub(crate) fn id(&self) -> DeviceId {
         self.device.id
     }

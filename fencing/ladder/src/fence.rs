@@ -246,6 +246,14 @@ impl Fence {
         self.handle_time(now);
     }
 
+    /// Notes that `device` has reported `on` to a reading that may not belong to this fence, such as a
+    /// periodic test. SAFE-4: an `off` from before the fence was then wrong, and confirms no later one.
+    pub fn handle_on_reading(&mut self, device: DeviceId) {
+        for attempt in self.levels.iter_mut().flatten().filter(|attempt| attempt.id() == device) {
+            attempt.forget_earlier_off();
+        }
+    }
+
     /// Processes the deadlines of commands, runs and pauses. [`Fence::poll_order`] calls this too.
     pub fn handle_time(&mut self, now: Time) {
         if let Phase::Paused { until: Some(until) } = self.phase

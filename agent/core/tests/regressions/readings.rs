@@ -12,11 +12,11 @@
 
 use palisade_core::action::OrderRequest;
 use palisade_core::persisted::StateFileContent;
-use palisade_core::record::AlarmCode;
-use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
+use palisade_core::record::{AlarmCode, Event};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceId, DeviceReading, DeviceResponse};
 use palisade_proto::{Incarnation, Time};
 
-use crate::common::{Bench, HOST_C, START_MS, config_text, parse_cluster, peers};
+use crate::common::{Bench, HOST_C, START_MS, answer_all_orders, config_text, parse_cluster, peers};
 use crate::pending_power_offs::run_with_bmcs;
 
 const FENCE_DELAY: &str = "[timing]\nfence_delay = \"10s\"\n";
@@ -203,4 +203,56 @@ fn an_acknowledged_power_off_restarts_the_min_off_time() {
         run_with_bmcs(&mut bench, 2_000, &members, DeviceReading::Off, |_| ());
         assert!(bench.is_dead(c), "{members:?}");
     }
+}
+
+/// The BMC of a running host reports a false `off` before the fence, and another one as the fence begins. In
+/// between, a periodic test reads `on`, so the first `off` must not confirm the second.
+#[test]
+fn safe_4_a_device_test_that_reads_on_cancels_an_off_from_before_the_fence() {
+    let [b, c] = peers();
+    for has_test_read_on in [false, true] {
+        let mut bench = Bench::new(3, "", &[b, c]);
+        run_with_bmcs(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
+        bench.run_with_view(600, &[b], &[b, c]);
+        assert_eq!(bench.power_read_count(HOST_C), 1);
+        answer_all_orders(&mut bench, DeviceReading::Off);
+        while !has_decided_to_fence(&bench) {
+            bench.run_with_peers(50, &[b]);
+        }
+        if has_test_read_on {
+            bench.report_device_test(DeviceId(2), DeviceReading::On);
+        }
+
+        run_with_bmcs(&mut bench, 300, &[b], DeviceReading::Off, |_| ());
+        assert_eq!(bench.is_dead(c), !has_test_read_on);
+    }
+}
+
+/// A host without a quorum polls the power of the lost members. When it regains the quorum, a poll is still in
+/// flight, and will show that the previous `off` was false.
+#[test]
+fn safe_4_a_fence_waits_for_a_reading_that_follows_an_off() {
+    let [b, c] = peers();
+    let mut bench = Bench::new(3, "", &[b, c]);
+    run_with_bmcs(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
+    run_with_bmcs(&mut bench, 3_000, &[], DeviceReading::On, |_| ());
+    let await_poll_of_b = |bench: &mut Bench| {
+        while bench.device_orders.iter().all(|order| order.host != b.host) {
+            answer_all_orders(bench, DeviceReading::On);
+            bench.advance(50);
+        }
+    };
+    await_poll_of_b(&mut bench);
+    answer_all_orders(&mut bench, DeviceReading::Off);
+    await_poll_of_b(&mut bench);
+
+    bench.run_with_peers(1_000, &[c]);
+    assert!(bench.engine.status(Time(bench.now)).quorate && !has_decided_to_fence(&bench));
+    answer_all_orders(&mut bench, DeviceReading::On);
+    run_with_bmcs(&mut bench, 300, &[c], DeviceReading::Off, |_| ());
+    assert!(has_decided_to_fence(&bench) && !bench.is_dead(b));
+}
+
+fn has_decided_to_fence(bench: &Bench) -> bool {
+    bench.count_events(|event| matches!(event, Event::FenceDecided(_))) > 0
 }

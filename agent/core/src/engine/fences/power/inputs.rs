@@ -110,6 +110,9 @@ impl Engine {
         if reading == DeviceReading::On {
             self.fences.power.host_mut(host).note_device_reads_on(device, requested_at, self.now);
             self.cold_start.forget_off_readings(host, device);
+            for fence in self.fences.running.values_mut() {
+                fence.power_fence.handle_on_reading(device);
+            }
         }
         self.note_reading_of_absent_host(host, device, reading, requested_at);
 
