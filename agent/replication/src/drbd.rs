@@ -81,6 +81,8 @@ pub(crate) struct DrbdReplica {
     is_loss_accepted: bool,
     /// The primary that this standby was ordered to follow.
     followed_host: Option<HostId>,
+    /// Whether the stored sync set has not been checked since the order to follow.
+    may_be_superseded: bool,
     /// Whether the local disk was detached while the resource kept accepting writes.
     has_missed_writes: bool,
     /// Why the local disk is not in use, and how to repair it.
@@ -153,6 +155,7 @@ impl DrbdReplica {
             promotion: None,
             is_loss_accepted: false,
             followed_host: None,
+            may_be_superseded: false,
             has_missed_writes: false,
             disk_problem: None,
             address_problem: None,
@@ -405,6 +408,7 @@ impl ReplicaStore for DrbdReplica {
                     // Never clear the flag here. Further sync sets may be stored between the operator's
                     // decision and the promotion that needs the flag.
                     self.is_loss_accepted |= sync_set.generations.iter().any(is_new);
+                    self.may_be_superseded = false;
                     self.clear_acknowledged_writes_marker()?;
                 }
                 self.write_replica_file(&ReplicaFile { sync_set: sync_set.clone(), ..file })?;

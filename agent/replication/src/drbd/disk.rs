@@ -128,6 +128,7 @@ impl DrbdReplica {
         } else if self.last_state.is_none_or(|last| last.disk == DiskState::Absent) {
             // The disk has just been attached, and may be a replacement.
             self.replica_file_folder = Some(self.state_folder()?);
+            self.mark_if_superseded()?;
         }
 
         let previous_state = self.last_state.replace(state);

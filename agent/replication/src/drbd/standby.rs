@@ -27,16 +27,22 @@ impl DrbdReplica {
     pub(super) fn follow(&mut self, host: HostId) -> Result<(), String> {
         self.followed_host = Some(host);
         self.has_tried_connecting = false;
-        if self.replica_file_folder.is_none() {
+        self.may_be_superseded = true;
+        self.mark_if_superseded()
+    }
+
+    /// If this host has run the workload alone and has been ordered to follow, its data is superseded even if
+    /// DRBD never connects. The disk may be attached before or after that order.
+    pub(super) fn mark_if_superseded(&mut self) -> Result<(), String> {
+        if !self.may_be_superseded || self.replica_file_folder.is_none() {
             return Ok(());
         }
-
-        // If this host has run the workload alone, its data is superseded even if DRBD never connects.
         let file = self.read_replica_file()?;
         let was_primary = file.sync_set.written_by.is_some_and(|writer| writer.host == file.host);
         if was_primary && file.sync_set.complete_replicas.len() == 1 {
             self.mark_superseded()?;
         }
+        self.may_be_superseded = false;
         Ok(())
     }
 
@@ -177,7 +183,17 @@ mod tests {
         replica.follow(HostId::new(1).unwrap()).unwrap();
         assert!(!replica.read_replica_file().unwrap().sync_set.contains_host(old_primary.host));
 
-        replica.write_replica_file(&before).unwrap();
+        // An order that arrives before the disk is attached takes effect later, but only once.
+        replica.replica_file_folder = None;
+        replica.follow(HostId::new(1).unwrap()).unwrap();
+        replica.replica_file_folder = Some(folder.path().to_owned());
+        for is_complete in [false, true] {
+            replica.write_replica_file(&before).unwrap();
+            replica.mark_if_superseded().unwrap();
+            let sync_set = replica.read_replica_file().unwrap().sync_set;
+            assert_eq!(sync_set.contains_host(old_primary.host), is_complete);
+        }
+
         replica.reinitialise(true).unwrap();
 
         let after = replica.read_replica_file().unwrap();
