@@ -329,6 +329,10 @@ pub struct HostStatus {
     /// alarms.
     #[serde(default)]
     pub needs_attention: bool,
+    /// The sum of the versions of another host's notes about VMs that were restored to another directory,
+    /// according to its heartbeats. Absent if there are none, and before 0.6.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore_notes_version: Option<u64>,
     /// The virtual machines on the host that belong to no workload. Only the host itself reports these.
     /// Absent before 0.5.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -282,6 +282,7 @@ fn start_and_run(config_path: &Path, watchdog_fd: Option<OwnedFd>) -> Result<Exi
             not_installed_alarms: Vec::new(),
             start_warnings: BTreeMap::new(),
             reported_doubts: WorkloadDoubts::default(),
+            reported_restore_notes_version: 0,
             last_forecast: None,
             replica_details: BTreeMap::new(),
             has_replica_lag_alarm: false,
@@ -392,6 +393,8 @@ struct Agent {
     start_warnings: BTreeMap<WorkloadId, StartDoubts>,
     /// The doubts that were last reported to the engine.
     reported_doubts: WorkloadDoubts,
+    /// The version of the notes about restores that was last reported to the engine.
+    reported_restore_notes_version: u64,
     last_forecast: Option<forecast::LastForecast>,
     /// The latest report about this host's replica of each workload's data, and when the report arrived.
     replica_details: BTreeMap<WorkloadId, (ReplicaDetails, Time)>,

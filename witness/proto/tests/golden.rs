@@ -215,12 +215,16 @@ fn a_heartbeat_of_version_15_matches_its_golden_file() {
 }
 
 #[test]
-fn a_heartbeat_of_version_16_matches_its_golden_file() {
+fn heartbeats_of_versions_16_and_17_match_their_golden_files() {
     let doubts = WorkloadDoubts {
         all: [WorkloadId(0), WorkloadId(65)].into_iter().collect(),
         silent_network: [WorkloadId(65)].into_iter().collect(),
     };
     check_heartbeat(&Heartbeat { doubts, ..member_heartbeat() }, include_str!("golden/heartbeat-doubts.hex"));
+    check_heartbeat(
+        &Heartbeat { doubts, restore_notes_version: 300, ..member_heartbeat() },
+        include_str!("golden/heartbeat-restore-notes.hex"),
+    );
 }
 
 #[test]
@@ -230,6 +234,12 @@ fn doubts_are_left_out_of_a_heartbeat_that_has_no_room_for_them() {
     let mut out = vec![0; without_doubts.len() + 1];
     let len = encode_heartbeat(&Heartbeat { doubts, ..member_heartbeat() }, &mut out).unwrap();
     assert_eq!(out[..len], without_doubts);
+
+    // There is room for either prefix, and the doubts give way.
+    let heartbeat = Heartbeat { restore_notes_version: u64::MAX, ..member_heartbeat() };
+    let mut out = vec![0; without_doubts.len() + 11];
+    let len = encode_heartbeat(&Heartbeat { doubts, ..heartbeat.clone() }, &mut out).unwrap();
+    assert_eq!(decode_heartbeat(heartbeat.from, heartbeat.seq, &out[..len]), Ok(heartbeat));
 }
 
 #[test]

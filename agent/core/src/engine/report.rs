@@ -288,6 +288,9 @@ impl Engine {
             } else {
                 recent_heartbeat.is_some_and(|heartbeat| !heartbeat.failed_probes.is_empty())
             },
+            restore_notes_version: recent_heartbeat
+                .map(|heartbeat| heartbeat.restore_notes_version)
+                .filter(|version| *version > 0),
             // The engine does not have the facts for the remaining fields.
             state_for_ms: None,
             drained_for_ms: None,

@@ -220,6 +220,7 @@ impl EnginePair {
             | EngineInput::ExternalAlarms(_)
             | EngineInput::AboutToFail(_)
             | EngineInput::Doubts(_)
+            | EngineInput::RestoreNotesVersion(_)
             | EngineInput::OwnNeighbourInfo(_)
             | EngineInput::GuestMemory(_)
             | EngineInput::DisksFlushed(_)

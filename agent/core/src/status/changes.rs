@@ -32,6 +32,7 @@ fn significant_host_fields(host: &HostStatus) -> impl PartialEq {
         &host.health,
         host.drained,
         host.needs_attention,
+        host.restore_notes_version,
         host.fence_delay_remaining_ms.is_some(),
     )
 }

@@ -43,6 +43,17 @@ impl NoteHead {
     pub const DRILL_PREFIX: &str = "drill-";
     /// The name prefix of the note about a plan's latest run. The plan's name follows.
     pub const PLAN_PREFIX: &str = "plan-";
+    /// The name prefix of the note about the directory to which a VM was restored. The id of the VM's state
+    /// follows.
+    pub const RESTORE_PREFIX: &str = "guest-state-";
+
+    /// Returns the sum of the versions of the notes about restores. It grows with each restore that a host
+    /// learns of.
+    #[must_use]
+    pub fn restore_notes_version<'a>(heads: impl IntoIterator<Item = &'a Self>) -> u64 {
+        let restores = heads.into_iter().filter(|head| head.name.starts_with(Self::RESTORE_PREFIX));
+        restores.map(|head| head.version).fold(0, u64::saturating_add)
+    }
 
     /// Whether this version supersedes `other`.
     ///

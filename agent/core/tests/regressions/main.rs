@@ -68,6 +68,7 @@ mod replica_takeover;
 mod replicas;
 mod reservations;
 mod restarts;
+mod restore_notes;
 mod retries;
 mod self_fencing;
 mod shop;

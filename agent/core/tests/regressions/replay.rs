@@ -357,6 +357,7 @@ fn every_input() -> Vec<EngineInput> {
         EngineInput::ExternalAlarms(true),
         EngineInput::AboutToFail(true),
         EngineInput::Doubts(Default::default()),
+        EngineInput::RestoreNotesVersion(3),
     ]
 }
 

@@ -36,6 +36,7 @@ const APPENDED_FIELDS: &[(u32, &str, usize)] = &[
     (30, "GuestReading", 8),
     (30, "GuestStorageLoss", 3),
     (30, "Heartbeat", 38),
+    (30, "LocalGuests", 8),
     (30, "LocalHealth", 13),
     (30, "LocalReplica", 25),
     (30, "LostHosts", 12),

@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 use palisade_core::EngineInput;
+use palisade_core::status::{NoteHead, Status};
 use palisade_proto::Time;
 
 use super::{Agent, clock};
@@ -55,16 +56,26 @@ impl Agent {
             // As a side effect, building the status records which alarms and outages have begun or ended.
             let status = self.status(now);
             self.incident_timing.forget_resolved(&status);
-            let doubts = super::doubts::updated_doubts(&self.reported_doubts, &status);
-            if doubts != self.reported_doubts {
-                self.reported_doubts = doubts;
-                self.queue_engine_input(EngineInput::Doubts(doubts));
-            }
+            self.report_facts_for_peers(&status);
         }
         if self.io_senders.telemetry.is_some()
             && now_us.saturating_sub(self.state_published_us) >= REPORT_INTERVAL_US
         {
             self.publish_state(now_us);
+        }
+    }
+
+    /// Passes the parts of `status` that belong in heartbeats to the engine, if they have changed.
+    fn report_facts_for_peers(&mut self, status: &Status) {
+        let doubts = super::doubts::updated_doubts(&self.reported_doubts, status);
+        if doubts != self.reported_doubts {
+            self.reported_doubts = doubts;
+            self.queue_engine_input(EngineInput::Doubts(doubts));
+        }
+        let version = NoteHead::restore_notes_version(&status.notes);
+        if version != self.reported_restore_notes_version {
+            self.reported_restore_notes_version = version;
+            self.queue_engine_input(EngineInput::RestoreNotesVersion(version));
         }
     }
 

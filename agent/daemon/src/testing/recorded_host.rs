@@ -201,6 +201,7 @@ impl RecordedHost {
             pending_power_offs: Default::default(),
             storage_loss: Default::default(),
             doubts: Default::default(),
+            restore_notes_version: 0,
         }
     }
 

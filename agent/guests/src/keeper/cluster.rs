@@ -2,6 +2,7 @@
 //!
 //! The queries run in a thread of their own, because a query to a failed host takes a long time.
 
+mod missed_restores;
 mod peer_answers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +16,7 @@ use palisade_core::guest::GuestStateLocation;
 use palisade_os::sync::lock;
 use palisade_os::wait;
 
+use self::missed_restores::MissedRestores;
 use self::peer_answers::PeerAnswers;
 use super::guest::GuestThreadMessage;
 use super::{GuestKeeper, POLL_INTERVAL, dead_links};
@@ -56,6 +58,7 @@ pub(super) struct ClusterGuestView {
     /// The state locations that restores have announced.
     pub(super) restored_locations: RestoredLocations,
     peer_answers: PeerAnswers,
+    missed_restores: MissedRestores,
 }
 
 fn read_local_status() -> Option<Status> {
@@ -82,17 +85,19 @@ pub(super) fn is_running_locally(keeper: &GuestKeeper, workload: &str) -> bool {
 /// Returns the state locations that restores have announced up to this moment, for a start that must not miss
 /// any. After a boot, only the other hosts may know of a restore, so this waits for their answers.
 pub(super) fn read_restored_locations(keeper: &GuestKeeper) -> Result<RestoredLocations, String> {
-    let check_answers = || lock(&keeper.cluster_view).peer_answers.check_sufficient(Instant::now());
     // The view can lag by a second. A host that has just regained its quorum alone has no peer to wait for.
     let needs_no_answer = || {
         let Some(status) = read_local_status() else { return false };
         status.view.iter().all(|host| *host == status.host)
     };
-    if check_answers().is_err()
-        && !needs_no_answer()
-        && !wait::until_true(ANSWER_TIMEOUT, ANSWER_POLL_INTERVAL, || check_answers().is_ok())
-    {
-        check_answers()?;
+    let check_answers = || lock(&keeper.cluster_view).peer_answers.check_sufficient(Instant::now());
+    let may_skip_answers = check_answers().is_err() && needs_no_answer();
+    let check = || {
+        lock(&keeper.cluster_view).missed_restores.check_none()?;
+        if may_skip_answers { Ok(()) } else { check_answers() }
+    };
+    if !wait::until_true(ANSWER_TIMEOUT, ANSWER_POLL_INTERVAL, || check().is_ok()) {
+        check()?;
     }
     // The status has the notes too, even if the disk fails, but it is more expensive to fetch.
     let local_notes = match routes::note_heads().send(Path::new(AGENT_SOCKET)) {
@@ -117,6 +122,7 @@ pub(super) fn follow_cluster_status(keeper: &GuestKeeper) {
         restored_locations: RestoredLocations::default(),
         reachable_hosts: Vec::new(),
         peer_answers: PeerAnswers::default(),
+        missed_restores: MissedRestores::default(),
     };
     let mut status_changes = StatusWatcher::new(status_watch::TRIGGER_FILE);
     loop {
@@ -140,6 +146,7 @@ struct StatusFollower {
     /// The hosts that were reachable at the previous update.
     reachable_hosts: Vec<String>,
     peer_answers: PeerAnswers,
+    missed_restores: MissedRestores,
 }
 
 impl StatusFollower {
@@ -161,14 +168,16 @@ impl StatusFollower {
             self.queried_peers_at = None;
         }
         self.reachable_hosts.clone_from(&status.view);
-        let was_awaiting_peers = self.peer_answers.is_awaiting_peers(Instant::now());
-        self.peer_answers.update(status, Instant::now());
-        lock(&keeper.cluster_view).peer_answers.clone_from(&self.peer_answers);
-        if !was_awaiting_peers && self.peer_answers.is_awaiting_peers(Instant::now()) {
-            self.queried_peers_at = None;
-        }
         // A restore outdates the locations that the other hosts have reported.
         if self.restored_locations.merge(&status.notes) {
+            self.queried_peers_at = None;
+        }
+        let was_awaiting_peers = self.is_awaiting_peers();
+        self.missed_restores.update(status, self.restored_locations.version());
+        lock(&keeper.cluster_view).missed_restores.clone_from(&self.missed_restores);
+        self.peer_answers.update(status, Instant::now());
+        lock(&keeper.cluster_view).peer_answers.clone_from(&self.peer_answers);
+        if !was_awaiting_peers && self.is_awaiting_peers() {
             self.queried_peers_at = None;
         }
         let pause = self.query_peers_if_due(status);
@@ -183,6 +192,7 @@ impl StatusFollower {
             state_locations: self.state_locations.clone(),
             restored_locations: self.restored_locations.clone(),
             peer_answers: self.peer_answers.clone(),
+            missed_restores: self.missed_restores.clone(),
         };
         let previous = std::mem::replace(&mut *lock(&keeper.cluster_view), view);
 
@@ -213,10 +223,9 @@ impl StatusFollower {
         {
             self.query_interval = PEER_QUERY_INTERVAL;
             self.queried_peers_at = Some(Instant::now());
-            self.state_locations =
-                query_state_locations(status, &mut self.restored_locations, &mut self.peer_answers);
+            self.state_locations = self.query_state_locations(status);
             self.peer_answers.update(status, Instant::now());
-            if self.peer_answers.is_awaiting_peers(Instant::now()) {
+            if self.is_awaiting_peers() {
                 self.query_interval = PEER_QUERY_INTERVAL_BEFORE_STARTS;
             }
         }
@@ -226,6 +235,37 @@ impl StatusFollower {
             }
             Some(_) | None => POLL_INTERVAL,
         }
+    }
+
+    /// Whether starts are held back until a peer answers.
+    fn is_awaiting_peers(&self) -> bool {
+        !self.missed_restores.is_empty() || self.peer_answers.is_awaiting_peers(Instant::now())
+    }
+
+    /// Asks the other hosts where each state is saved. The answer of the host that runs the guest takes
+    /// precedence. The hosts' notes about restores are recorded too.
+    fn query_state_locations(&mut self, local_status: &Status) -> BTreeMap<String, ReportedLocation> {
+        let mut locations = BTreeMap::new();
+        for peer in local_status.view.iter().filter(|host| **host != local_status.host) {
+            let Ok(peer_status) = routes::status().for_host(peer).send(Path::new(AGENT_SOCKET)) else {
+                continue;
+            };
+            self.restored_locations.merge(&peer_status.notes);
+            self.peer_answers.record_answer(peer);
+            self.missed_restores.record_answer(peer, self.restored_locations.version());
+            for workload in &peer_status.workloads {
+                let is_from_running_host = workload.running_host() == Some(&peer_status.host);
+                for location in workload.guest.iter().flat_map(|guest| &guest.state_locations) {
+                    if is_from_running_host || !locations.contains_key(&location.domain) {
+                        locations.insert(
+                            location.domain.clone(),
+                            ReportedLocation { location: location.clone(), is_from_running_host },
+                        );
+                    }
+                }
+            }
+        }
+        locations
     }
 }
 
@@ -249,31 +289,4 @@ fn down_guests(status: &Status) -> BTreeMap<String, bool> {
         .filter(|workload| workload.is_down() && status.quorate)
         .map(|workload| (workload.name.clone(), can_start_elsewhere(workload)))
         .collect()
-}
-
-/// Asks the other hosts where each state is saved. The answer of the host that runs the guest takes
-/// precedence. The hosts' notes are added to `restored`, and each host that answers is recorded in `answers`.
-fn query_state_locations(
-    local_status: &Status,
-    restored: &mut RestoredLocations,
-    answers: &mut PeerAnswers,
-) -> BTreeMap<String, ReportedLocation> {
-    let mut locations = BTreeMap::new();
-    for peer in local_status.view.iter().filter(|host| **host != local_status.host) {
-        let Ok(peer_status) = routes::status().for_host(peer).send(Path::new(AGENT_SOCKET)) else { continue };
-        restored.merge(&peer_status.notes);
-        answers.record_answer(peer);
-        for workload in &peer_status.workloads {
-            let is_from_running_host = workload.running_host() == Some(&peer_status.host);
-            for location in workload.guest.iter().flat_map(|guest| &guest.state_locations) {
-                if is_from_running_host || !locations.contains_key(&location.domain) {
-                    locations.insert(
-                        location.domain.clone(),
-                        ReportedLocation { location: location.clone(), is_from_running_host },
-                    );
-                }
-            }
-        }
-    }
-    locations
 }

@@ -18,15 +18,13 @@ use serde::{Deserialize, Serialize};
 use super::LocalGuestState;
 use crate::with_path;
 
-/// The name of a note consists of this prefix and the id of the state. The note's summary is the folder.
-const NOTE_PREFIX: &str = "guest-state-";
 /// The local file that stores a [`FollowedNote`].
 pub(super) const FOLLOWED_NOTE_FILE: &str = "followed.json";
 
-/// Returns the name of the note that announces the folder of this state.
+/// Returns the name of the note that announces the folder of this state. Its summary is the folder.
 #[must_use]
 pub fn state_note_name(location: &GuestStateLocation) -> String {
-    format!("{NOTE_PREFIX}{}", location.series_id)
+    format!("{}{}", NoteHead::RESTORE_PREFIX, location.series_id)
 }
 
 /// The newest known version of each note about a restored state, by name.
@@ -37,13 +35,18 @@ impl RestoredLocations {
     /// Adds the notes of one host. Returns whether any of them was news.
     pub(crate) fn merge(&mut self, heads: &[NoteHead]) -> bool {
         let mut has_changed = false;
-        for head in heads.iter().filter(|head| head.name.starts_with(NOTE_PREFIX)) {
+        for head in heads.iter().filter(|head| head.name.starts_with(NoteHead::RESTORE_PREFIX)) {
             if self.0.get(&head.name).is_none_or(|known| head.is_newer_than(known)) {
                 self.0.insert(head.name.clone(), head.clone());
                 has_changed = true;
             }
         }
         has_changed
+    }
+
+    /// Returns the number that a host with these notes announces in its heartbeats.
+    pub(crate) fn version(&self) -> u64 {
+        NoteHead::restore_notes_version(self.0.values())
     }
 }
 

@@ -92,6 +92,7 @@ pub(super) fn mutated_heartbeat(harness: &EngineHarness, bytes: &mut FuzzInput<'
         pending_power_offs: Default::default(),
         storage_loss: Default::default(),
         doubts: Default::default(),
+        restore_notes_version: 0,
     };
     for _ in 0..bytes.read_u8() % 8 {
         mutate_field(&mut heartbeat, harness, bytes);

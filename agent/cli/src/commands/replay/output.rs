@@ -277,6 +277,9 @@ fn describe_input(input: &EngineInput) -> String {
         EngineInput::Doubts(doubts) => {
             format!("the number of workloads that may not work on this host is {}", doubts.all.len())
         }
+        EngineInput::RestoreNotesVersion(version) => {
+            format!("this host's notes about restored VMs have version {version}")
+        }
         EngineInput::ExternalAlarms(true) => "this agent raised an alarm".to_owned(),
         EngineInput::ExternalAlarms(false) => "all alarms of this agent have cleared".to_owned(),
         EngineInput::DisksFlushed(_) => "the killed workloads have no more writes in progress".to_owned(),

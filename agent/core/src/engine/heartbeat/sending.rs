@@ -176,6 +176,7 @@ impl Engine {
             pending_power_offs: self.advertised_power_offs(),
             storage_loss: self.advertised_storage_loss(),
             doubts: self.advertised_doubts(),
+            restore_notes_version: self.advertised_restore_notes_version(),
         }
     }
 

@@ -56,6 +56,9 @@ pub(super) struct LocalGuests {
     /// fenced afterwards.
     #[serde(default)]
     pub(super) is_evacuating: bool,
+    /// The sum of the versions of this host's notes about restores.
+    #[serde(default)]
+    pub(super) restore_notes_version: u64,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

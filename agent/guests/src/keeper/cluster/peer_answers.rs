@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use palisade_client::Status;
 
 /// How long silent peers keep guests from starting. A peer whose port is closed never answers, and must not
-/// cause a permanent outage.
+/// cause a permanent outage. [`super::missed_restores`] covers a peer that does know of a restore.
 const MAX_SILENCE: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Default, PartialEq, Eq)]

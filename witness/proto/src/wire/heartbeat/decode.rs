@@ -264,6 +264,7 @@ fn build_heartbeat(
         },
         storage_loss: StorageLossNotice::default(),
         doubts: WorkloadDoubts::default(),
+        restore_notes_version: 0,
     })
 }
 
