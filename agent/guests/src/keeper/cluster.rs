@@ -16,7 +16,7 @@ use palisade_core::guest::GuestStateLocation;
 use palisade_os::sync::lock;
 use palisade_os::wait;
 
-use self::missed_restores::MissedRestores;
+use self::missed_restores::{MISSED_RESTORES_FILE, MissedRestores, MissedRestoresFile};
 use self::peer_answers::PeerAnswers;
 use super::guest::GuestThreadMessage;
 use super::{GuestKeeper, POLL_INTERVAL, dead_links};
@@ -58,7 +58,8 @@ pub(super) struct ClusterGuestView {
     /// The state locations that restores have announced.
     pub(super) restored_locations: RestoredLocations,
     peer_answers: PeerAnswers,
-    missed_restores: MissedRestores,
+    /// `None` until the stored value has been read.
+    missed_restores: Option<MissedRestores>,
 }
 
 fn read_local_status() -> Option<Status> {
@@ -93,7 +94,10 @@ pub(super) fn read_restored_locations(keeper: &GuestKeeper) -> Result<RestoredLo
     let check_answers = || lock(&keeper.cluster_view).peer_answers.check_sufficient(Instant::now());
     let may_skip_answers = check_answers().is_err() && needs_no_answer();
     let check = || {
-        lock(&keeper.cluster_view).missed_restores.check_none()?;
+        let missed_restores = lock(&keeper.cluster_view).missed_restores.clone();
+        missed_restores
+            .ok_or("this host has not yet checked whether it has missed a restore")?
+            .check_none()?;
         if may_skip_answers { Ok(()) } else { check_answers() }
     };
     if !wait::until_true(ANSWER_TIMEOUT, ANSWER_POLL_INTERVAL, || check().is_ok()) {
@@ -123,6 +127,7 @@ pub(super) fn follow_cluster_status(keeper: &GuestKeeper) {
         reachable_hosts: Vec::new(),
         peer_answers: PeerAnswers::default(),
         missed_restores: MissedRestores::default(),
+        missed_restores_file: MissedRestoresFile::default(),
     };
     let mut status_changes = StatusWatcher::new(status_watch::TRIGGER_FILE);
     loop {
@@ -147,6 +152,7 @@ struct StatusFollower {
     reachable_hosts: Vec<String>,
     peer_answers: PeerAnswers,
     missed_restores: MissedRestores,
+    missed_restores_file: MissedRestoresFile,
 }
 
 impl StatusFollower {
@@ -173,8 +179,7 @@ impl StatusFollower {
             self.queried_peers_at = None;
         }
         let was_awaiting_peers = self.is_awaiting_peers();
-        self.missed_restores.update(status, self.restored_locations.version());
-        lock(&keeper.cluster_view).missed_restores.clone_from(&self.missed_restores);
+        self.update_missed_restores(keeper, status);
         self.peer_answers.update(status, Instant::now());
         lock(&keeper.cluster_view).peer_answers.clone_from(&self.peer_answers);
         if !was_awaiting_peers && self.is_awaiting_peers() {
@@ -192,7 +197,7 @@ impl StatusFollower {
             state_locations: self.state_locations.clone(),
             restored_locations: self.restored_locations.clone(),
             peer_answers: self.peer_answers.clone(),
-            missed_restores: self.missed_restores.clone(),
+            missed_restores: Some(self.missed_restores.clone()),
         };
         let previous = std::mem::replace(&mut *lock(&keeper.cluster_view), view);
 
@@ -234,6 +239,20 @@ impl StatusFollower {
                 POLL_INTERVAL.max(self.query_interval.saturating_sub(time.elapsed()))
             }
             Some(_) | None => POLL_INTERVAL,
+        }
+    }
+
+    fn update_missed_restores(&mut self, keeper: &GuestKeeper, status: &Status) {
+        self.synchronise_missed_restores();
+        self.missed_restores.update(status, self.restored_locations.version());
+        lock(&keeper.cluster_view).missed_restores = Some(self.missed_restores.clone());
+        self.synchronise_missed_restores();
+    }
+
+    fn synchronise_missed_restores(&mut self) {
+        let path = Path::new(MISSED_RESTORES_FILE);
+        if let Err(error) = self.missed_restores_file.synchronise(path, &mut self.missed_restores) {
+            eprintln!("warning: cannot keep track of missed restores in {MISSED_RESTORES_FILE}: {error}");
         }
     }
 

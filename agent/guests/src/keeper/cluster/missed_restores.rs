@@ -3,12 +3,22 @@
 //! Each host announces the sum of the versions of its notes about restores in its heartbeats. A higher sum
 //! shows that a VM has moved to another directory, but not which VM. The details need TCP, which may be
 //! blocked. So no guest starts until they have arrived, even if the announcing host fails in the meantime.
+//! The gap is stored in a file, so that it also outlasts a restart of the keeper and a reboot.
 
 use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
 
 use palisade_client::Status;
+use palisade_client::format_versions::GUEST_STATE;
+use palisade_os::destroy::{OwnershipCheck, PrivateFiles};
+use palisade_os::file::{self, Durability, FileAccess};
+use serde::{Deserialize, Serialize};
 
-#[derive(Clone, Default, PartialEq, Eq)]
+/// This file exists only while a restore is missing. An operator can delete it to let guests start.
+pub(super) const MISSED_RESTORES_FILE: &str = "/var/lib/palisade/missed-restores.json";
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct MissedRestores {
     /// The peers that have announced a higher version than this host knew, each with that version.
     announced_versions: BTreeMap<String, u64>,
@@ -40,8 +50,36 @@ impl MissedRestores {
     pub(super) fn check_none(&self) -> Result<(), String> {
         let Some(peer) = self.announced_versions.keys().next() else { return Ok(()) };
         Err(format!(
-            "a VM was restored to another directory, and this host cannot get the details from {peer}. It starts no VM until then, because it might use outdated disks. Check that the agents reach each other over TCP. If {peer} is gone for good, unmount the VM's previous storage and reboot this host"
+            "a VM was restored to another directory, and this host cannot get the details from {peer}. It starts no VM until then, because it might use outdated disks. Check that the agents reach each other over TCP. If {peer} is gone for good, repeat that restore here with `--to` and `--no-start`, and then delete {MISSED_RESTORES_FILE}"
         ))
+    }
+}
+
+/// Keeps a [`MissedRestores`] and its file in agreement.
+#[derive(Default)]
+pub(super) struct MissedRestoresFile {
+    /// What the file contained when it was last read or written.
+    stored: MissedRestores,
+}
+
+impl MissedRestoresFile {
+    /// Writes `current` if it has changed, and otherwise replaces it with the content of the file. After an
+    /// error, `current` stays as it is, and the next call tries again.
+    pub(super) fn synchronise(&mut self, path: &Path, current: &mut MissedRestores) -> io::Result<()> {
+        if *current == self.stored {
+            *current = GUEST_STATE.read(path)?.unwrap_or_default();
+        } else if current.is_empty() {
+            PrivateFiles.remove(path)?;
+        } else {
+            file::replace(
+                path,
+                &GUEST_STATE.encode(current)?,
+                FileAccess::Private,
+                Durability::PowerFailure,
+            )?;
+        }
+        self.stored.clone_from(current);
+        Ok(())
     }
 }
 
@@ -89,6 +127,21 @@ mod tests {
             missed.update(&status("a", None), known_version);
             assert_eq!(missed.check_none().is_ok(), may_start, "{known_version}");
         }
+    }
+
+    #[test]
+    fn a_missed_restore_outlasts_a_restart_until_its_file_is_deleted() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("missed-restores.json");
+        MissedRestoresFile::default().synchronise(&path, &mut after_announcement_of_5()).unwrap();
+
+        let (mut file, mut missed) = (MissedRestoresFile::default(), MissedRestores::default());
+        file.synchronise(&path, &mut missed).unwrap();
+        assert_eq!(missed, after_announcement_of_5());
+
+        std::fs::rename(&path, folder.path().join("deleted")).unwrap();
+        file.synchronise(&path, &mut missed).unwrap();
+        assert!(missed.is_empty());
     }
 
     #[test]
