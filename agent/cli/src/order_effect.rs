@@ -20,6 +20,10 @@ use crate::command::{CommandError, print};
 use crate::{agent_socket, terminal};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The first polls follow each other more closely. A small service can stop, fail to start elsewhere and return
+/// within [`POLL_INTERVAL`], which would look like a move that has not begun.
+const EARLY_POLL_INTERVAL: Duration = Duration::from_millis(25);
+const EARLY_POLL_PERIOD: Duration = Duration::from_secs(1);
 /// The agent updates the progress of a live migration only this often, and polling faster would take CPU time
 /// from libvirt.
 const MIGRATION_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -126,12 +130,22 @@ impl WaitOptions {
                 let state = evacuation.describe().unwrap_or_else(|| last_state.clone());
                 eprintln!("Waiting: {state}. Press Ctrl-C to stop waiting; this does not cancel the action");
             }
-            wait::pause(if is_migrating { MIGRATION_POLL_INTERVAL } else { POLL_INTERVAL });
+            wait::pause(poll_interval(is_migrating, sent_at.elapsed()));
         }
         let minutes = EFFECT_TIMEOUT.as_secs() / 60;
         Err(CommandError::failed(format!(
             "the command was accepted, but has not taken effect after {minutes} min: {last_state}. It has not been cancelled. To see the cause, run `palisade status`"
         )))
+    }
+}
+
+fn poll_interval(is_migrating: bool, order_age: Duration) -> Duration {
+    if is_migrating {
+        MIGRATION_POLL_INTERVAL
+    } else if order_age < EARLY_POLL_PERIOD {
+        EARLY_POLL_INTERVAL
+    } else {
+        POLL_INTERVAL
     }
 }
 
