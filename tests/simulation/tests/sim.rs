@@ -277,6 +277,10 @@ fn positive_forecasts_come_true() {
     assert_seeds_pass(sim::Plot::Forecast, [226_618_298, 226_696_252].into_iter());
     // A restarted agent reads its replica just after the forecast.
     assert_seeds_pass(sim::Plot::Forecast, [263_054_531].into_iter());
+    // Two asynchronous standbys race to catch up during a drain.
+    assert_seeds_pass(sim::Plot::Forecast, [206_196_187, 206_231_435].into_iter());
+    // A host with an unreachable BMC hangs while it joins. A host with newer writes returns with a full disk.
+    assert_seeds_pass(sim::Plot::Forecast, [206_183_549, 206_215_726].into_iter());
 }
 
 fn assert_seeds_pass(plot: sim::Plot, seeds: impl Iterator<Item = u64>) {

@@ -5,7 +5,8 @@
 //! or isolated, and every workload runs elsewhere. A promise is not checked in two cases, which
 //! [`ForecastStats`] counts:
 //! - *Unknowable*: the hosts cannot have noticed an earlier fault yet ([`SimWorld::detection_delay`]).
-//! - *Voided*: another fault is injected before the promise is fulfilled, or a lost host was just joining.
+//! - *Voided*: another fault is injected before the promise is fulfilled, or a lost host was just joining,
+//!   or has returned with writes that it cannot use.
 
 use palisade_core::status::{DepartureKind, Forecast, Status, VoteSufficiency, WorkloadFate};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
@@ -232,6 +233,8 @@ impl SimWorld {
             .iter()
             .find(|(_, forecast)| forecast.is_safe() && forecast.quorum.votes != VoteSufficiency::Unaffected);
         let is_disputed = first_yes.is_some() && answers.iter().any(|(_, forecast)| !forecast.is_safe());
+        let has_competing_async_standbys =
+            self.setup.replica_count > 2 && self.setup.sites.is_some_and(|sites| sites.has_async_replication);
         let promise = first_yes.map(|(engine, forecast)| {
             let lost = engine.voters().iter().copied().filter(|incarnation| ids.contains(&incarnation.host)).collect();
             let survivors = engine.view().iter().copied().filter(|incarnation| !ids.contains(&incarnation.host)).collect();
@@ -248,6 +251,8 @@ impl SimWorld {
                 || (hosts.len() == 1 && !departure.is_planned()))
                 && engine.admin_state().drained_host_mask == 0
                 && !self.setup.has_probes
+                // In a planned move, the first asynchronous standby that catches up takes over.
+                && !(departure.is_planned() && has_competing_async_standbys)
                 // A workload that is still stopping may free up a host that is a better destination.
                 && self.machines.iter().all(|machine| !machine.workload_runs.keys().any(is_stopped))
                 // A restarted agent may make its host the best destination once it has read the state of its
@@ -293,7 +298,8 @@ impl SimWorld {
             Some(problem)
                 if self.now >= promise.due
                     && problem.ends_with(WORKLOAD_NOT_MOVED)
-                    && self.has_joined_after_its_loss(&promise) =>
+                    && (self.has_joined_after_its_loss(&promise)
+                        || self.has_returned_with_unusable_writes(&promise)) =>
             {
                 self.report.forecasts.voided += 1
             }
@@ -319,8 +325,25 @@ impl SimWorld {
         let is_lost = |incarnation: &Incarnation| {
             promise.forecast.departing_hosts.iter().any(|name| name == HOST_NAMES[incarnation.host.index()])
         };
-        promise.forecast.departure == DepartureKind::PowerOutage
-            && voters.any(|incarnation| is_lost(incarnation) && !promise.lost.contains(incarnation))
+        let lacks_bmc = |incarnation: &Incarnation| {
+            promise.forecast.departure == DepartureKind::PowerOutage
+                || self
+                    .machines
+                    .iter()
+                    .any(|machine| machine.unreachable_bmcs.contains(&incarnation.host.index()))
+        };
+        voters.any(|voter| is_lost(voter) && lacks_bmc(voter) && !promise.lost.contains(voter))
+    }
+
+    /// Whether a takeover with a loss of writes was predicted, but the lost host is back and has a failing
+    /// journal. It then cannot start the workload, and only an operator may give up its newer writes.
+    fn has_returned_with_unusable_writes(&self, promise: &Promise) -> bool {
+        let workloads = &promise.forecast.workloads;
+        workloads.iter().any(|workload| matches!(workload.fate, WorkloadFate::StartsWithLoss(_)))
+            && promise.lost.iter().any(|lost| {
+                let machine = &self.machines[lost.host.index()];
+                machine.journal_fails && machine.incarnation.is_some_and(|current| current != *lost)
+            })
     }
 
     /// Describes the first part of `promise` that has not come true yet.
