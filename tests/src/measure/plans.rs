@@ -3,6 +3,7 @@
 //! command, which tells the next host whether the step has already taken effect.
 
 use std::fs;
+use std::ops::RangeFrom;
 
 use serde_json::Value;
 
@@ -21,6 +22,8 @@ const STEPS_WITHOUT_DONE: [usize; 3] = [1, 6, 10];
 /// The only step that runs again after a crash, because its `done` command succeeds only once its script has
 /// finished.
 const REPEATED_STEP: usize = 3;
+/// A step without a script cannot be held, and may be over before the lab sees it. The plan then runs again.
+const MAX_RUNS_PER_STEP: usize = 10;
 
 /// Runs the plan once for each of these steps, and switches its host off in that step.
 ///
@@ -29,8 +32,9 @@ const REPEATED_STEP: usize = 3;
 pub fn run_interrupted(steps: &[usize]) -> Result<()> {
     let lab = start_lab()?;
     shell::write(&lab.dir.join("shared/step"), STEP_SCRIPT, 0o644)?;
-    for (number, step) in (1..).zip(steps) {
-        let result = power_on_all(&lab).and_then(|()| play(&lab, number, *step));
+    let mut run_numbers = 1..;
+    for step in steps {
+        let result = interrupt_step(&lab, &mut run_numbers, *step);
         let summary = check::check_invariants(&lab).and(result);
         println!(
             "step {step}: {}",
@@ -41,7 +45,20 @@ pub fn run_interrupted(steps: &[usize]) -> Result<()> {
     Ok(())
 }
 
-fn play(lab: &Lab, number: u64, step: usize) -> Result<String> {
+fn interrupt_step(lab: &Lab, run_numbers: &mut RangeFrom<u64>, step: usize) -> Result<String> {
+    for number in run_numbers.take(MAX_RUNS_PER_STEP) {
+        power_on_all(lab)?;
+        if let Some(summary) = play(lab, number, step)? {
+            return Ok(summary);
+        }
+    }
+    Err(LabError::new(format!(
+        "in {MAX_RUNS_PER_STEP} runs, the step was over before it could be interrupted"
+    )))
+}
+
+/// Returns `None` if the plan has ended without an interruption.
+fn play(lab: &Lab, number: u64, step: usize) -> Result<Option<String>> {
     let (shared, state_path) = (lab.dir.join("shared"), format!("steps/{}/state", step - 1));
     let (hold, log) = (shared.join(format!("hold-{step}")), shared.join("steps"));
     lab.run_shell("a", &format!("rm -f /srv/done-* && : >/srv/steps && touch /srv/hold-{step} && palisade workload move db --to b --reason test"))?;
@@ -62,12 +79,14 @@ fn play(lab: &Lab, number: u64, step: usize) -> Result<String> {
     }
 
     let is_current_run = |plan: &Value| plan.get("number") == Some(&number.into());
-    let host = string_at(
-        &await_note(lab, "e", PLAN_NOTE, |plan| {
-            is_current_run(plan) && string_at(plan, &state_path) == "begun"
-        })?,
-        "host",
-    );
+    let is_done = |plan: &Value| string_at(plan, "state/is") == "done";
+    let plan = await_note(lab, "e", PLAN_NOTE, |plan| {
+        is_current_run(plan) && (string_at(plan, &state_path) == "begun" || is_done(plan))
+    })?;
+    if is_done(&plan) {
+        return Ok(None);
+    }
+    let host = string_at(&plan, "host");
     if STEPS_WITH_SCRIPT.contains(&step) {
         lab.wait_until(RECOVERY_TIMEOUT, "the program", |lab| {
             lab.run_shell("e", &format!("grep -qx {step} /srv/steps"))
@@ -93,5 +112,5 @@ fn play(lab: &Lab, number: u64, step: usize) -> Result<String> {
     lab.wait_until(RECOVERY_TIMEOUT, "db on d", |lab| {
         (lab.hosts_running("db") == ["d"]).then_some(()).context("a run on d")
     })?;
-    Ok(format!("{host} has died, and the plan is done ({result})"))
+    Ok(Some(format!("{host} has died, and the plan is done ({result})")))
 }
