@@ -139,7 +139,7 @@ mod tests {
         file.synchronise(&path, &mut missed).unwrap();
         assert_eq!(missed, after_announcement_of_5());
 
-        std::fs::rename(&path, folder.path().join("deleted")).unwrap();
+        palisade_os::destroy::set_aside(&path).unwrap();
         file.synchronise(&path, &mut missed).unwrap();
         assert!(missed.is_empty());
     }
