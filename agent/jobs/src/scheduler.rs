@@ -28,6 +28,9 @@ use crate::{Job, JobAssignment, backup, drill, jobs, load_config, notes, notify,
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the notes of the members are compared while the members stay the same.
 const NOTE_SYNC_INTERVAL: Duration = Duration::from_secs(300);
+/// How often they are compared after a failure, and while a host is working on a note. That host's job may be
+/// killed after it has sent its last change to only some members.
+const SHORT_NOTE_SYNC_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs the scheduler until the process is killed.
 pub(crate) fn run() -> Result<(), String> {
@@ -252,7 +255,8 @@ fn publish_scheduling(job: &dyn Job, state: SchedulingState) {
 struct NoteSync {
     /// The members at the time of the last sync.
     member_incarnations: Vec<Option<String>>,
-    next_sync_at: Option<Instant>,
+    /// The time of the last sync, and whether all its requests succeeded.
+    last_sync: Option<(Instant, bool)>,
 }
 
 impl NoteSync {
@@ -261,17 +265,20 @@ impl NoteSync {
         let current = status()?;
         let incarnations: Vec<_> =
             current.view.iter().map(|host| current.host_named(host)?.incarnation.clone()).collect();
-        if incarnations == self.member_incarnations
-            && self.next_sync_at.is_some_and(|due_at| Instant::now() < due_at)
-        {
+        if incarnations == self.member_incarnations && !self.is_due(&current, Instant::now()) {
             return Ok(current);
         }
 
         let is_complete = notes::fetch_newer_notes(&current);
-        let delay = if is_complete { NOTE_SYNC_INTERVAL } else { NOTE_SYNC_INTERVAL / 10 };
         self.member_incarnations = incarnations;
-        self.next_sync_at = Some(Instant::now() + delay);
+        self.last_sync = Some((Instant::now(), is_complete));
         status()
+    }
+
+    fn is_due(&self, status: &Status, now: Instant) -> bool {
+        let Some((synced_at, was_complete)) = self.last_sync else { return true };
+        let is_settled = was_complete && status.notes.iter().all(|head| head.runs_on.is_none());
+        now >= synced_at + if is_settled { NOTE_SYNC_INTERVAL } else { SHORT_NOTE_SYNC_INTERVAL }
     }
 }
 
@@ -296,5 +303,27 @@ impl ConfigWatcher {
             }
         }
         self.cluster.as_ref()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_client::notes::NoteHead;
+
+    use super::*;
+
+    #[test]
+    fn notes_are_compared_sooner_after_a_failure_and_during_an_activity() {
+        let synced_at = Instant::now();
+        for (was_complete, runs_on, is_due) in
+            [(true, None, false), (false, None, true), (true, Some("c"), true)]
+        {
+            let sync = NoteSync { last_sync: Some((synced_at, was_complete)), ..NoteSync::default() };
+            let head = NoteHead { runs_on: runs_on.map(str::to_owned), ..NoteHead::default() };
+            let status = Status { notes: vec![head], ..Status::default() };
+            assert!(!sync.is_due(&status, synced_at));
+            assert_eq!(sync.is_due(&status, synced_at + SHORT_NOTE_SYNC_INTERVAL), is_due);
+            assert!(sync.is_due(&status, synced_at + NOTE_SYNC_INTERVAL));
+        }
     }
 }
