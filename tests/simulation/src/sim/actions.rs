@@ -32,6 +32,16 @@ impl SimWorld {
         self.drain_actions(host);
     }
 
+    /// Passes the immediate result of an action to the engine of `host`. The loop in [`Self::drain_actions`]
+    /// that is carrying out that action also carries out the new ones.
+    pub(super) fn answer_action(&mut self, host: usize, input: impl FnOnce(&mut Engine, Time)) {
+        self.observe_quorum(host);
+        let machine = &mut self.machines[host];
+        if let Some(process) = &mut machine.process {
+            input(&mut process.engine, machine.clock.time(self.now));
+        }
+    }
+
     pub(super) fn drain_actions(&mut self, host: usize) {
         while let Some(process) = &mut self.machines[host].process {
             let Some(action) = process.engine.poll_action() else { break };

@@ -212,15 +212,9 @@ impl SimWorld {
             process.next_tick_at = wakeup_at;
             self.queue.push(wakeup_at.max(self.now), SimEvent::Tick { host, process: process_id });
         }
-        let until = engine.quorum_until().map(|until| clock.true_time_at(until));
-        let quorum = until.filter(|until| *until > self.now).map(|until| Quorum {
-            me,
-            view: engine.view().clone(),
-            until,
-        });
         let admitted = engine.admitted();
         process.admitted_at = admitted.then(|| process.admitted_at.unwrap_or(self.now));
-        self.check_exclusion(host, quorum);
+        self.observe_quorum(host);
         if admitted {
             self.check_electorates(host, me);
         }
@@ -228,6 +222,21 @@ impl SimWorld {
         self.check_deaths(host);
         self.check_grace(host);
         self.check_quorum_unbroken(host);
+    }
+
+    /// Records whether `host` has a quorum. This must happen between any two inputs of an engine, because the
+    /// second input can end a quorum that the first one has established.
+    pub(super) fn observe_quorum(&mut self, host: usize) {
+        let machine = &self.machines[host];
+        let Some(process) = &machine.process else { return };
+        let engine = &process.engine;
+        let until = engine.quorum_until().map(|until| machine.clock.true_time_at(until));
+        let quorum = until.filter(|until| *until > self.now).map(|until| Quorum {
+            me: engine.me(),
+            view: engine.view().clone(),
+            until,
+        });
+        self.check_exclusion(host, quorum);
     }
 
     /// Whether the clocks obey the drift bound. If they do not, the guarantees about quorum, leases and

@@ -191,9 +191,8 @@ impl SimWorld {
     pub(super) fn flush_disks(&mut self, host: usize, requested_at: Time) {
         let completes =
             self.setup.isolation.is_some() || (self.setup.fence_delay_ms > 0 && self.rng.chance(500));
-        let machine = &mut self.machines[host];
-        if let Some(process) = machine.process.as_mut().filter(|_| completes) {
-            process.engine.handle_flushed(requested_at, machine.clock.time(self.now));
+        if completes {
+            self.answer_action(host, |engine, now| engine.handle_flushed(requested_at, now));
         }
     }
 }

@@ -22,10 +22,7 @@ impl SimWorld {
             has_feeder: false,
         });
         self.feed_watchdog(host);
-        let now = self.machines[host].clock.time(self.now);
-        if let Some(process) = &mut self.machines[host].process {
-            process.engine.handle_watchdog_armed(Ok(()), now);
-        }
+        self.answer_action(host, |engine, now| engine.handle_watchdog_armed(Ok(()), now));
     }
 
     pub(super) fn feed_from_agent(&mut self, host: usize) {
@@ -45,19 +42,20 @@ impl SimWorld {
             self.setup.short_watchdog_timeout_s.filter(|_| host != LONG_TIMEOUT_HOST)?,
         );
         let machine = &mut self.machines[host];
-        let (watchdog, engine) = (machine.watchdog.as_mut()?, &mut machine.process.as_mut()?.engine);
+        let (watchdog, engine) = (machine.watchdog.as_mut()?, &machine.process.as_ref()?.engine);
         let feed_window =
             engine.cluster().watchdog.as_ref()?.feed_window(short_timeout, &engine.cluster().timing);
         let had_long_timeout = watchdog.deadline.replace(self.now + ms(feed_window.0)).is_none();
         watchdog.timeout = ms(short_timeout.0);
-        if !engine.is_watchdog_shortened() {
-            engine.handle_watchdog_shortened(short_timeout, machine.clock.time(self.now));
-        }
+        let is_shortened = engine.is_watchdog_shortened();
         if !std::mem::replace(&mut watchdog.has_feeder, true) {
             self.queue.push(
                 self.now + watchdog.timeout / 4,
                 SimEvent::FeederWakes { host, boot: machine.boot_count },
             );
+        }
+        if !is_shortened {
+            self.answer_action(host, |engine, now| engine.handle_watchdog_shortened(short_timeout, now));
         }
         had_long_timeout.then(|| self.feed_watchdog(host))
     }
