@@ -31,8 +31,8 @@ impl DrbdReplica {
         self.mark_if_superseded()
     }
 
-    /// If this host has run the workload alone and has been ordered to follow, its data is superseded even if
-    /// DRBD never connects. The disk may be attached before or after that order.
+    /// SAFE-13: if this host has run the workload alone and has been ordered to follow, its data is
+    /// superseded even if DRBD never connects. The disk may be attached before or after that order.
     pub(super) fn mark_if_superseded(&mut self) -> Result<(), String> {
         if !self.may_be_superseded || self.replica_file_folder.is_none() {
             return Ok(());
