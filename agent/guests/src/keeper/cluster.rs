@@ -16,7 +16,7 @@ use palisade_core::guest::GuestStateLocation;
 use palisade_os::sync::lock;
 use palisade_os::wait;
 
-use self::missed_restores::{MISSED_RESTORES_FILE, MissedRestores, MissedRestoresFile};
+use self::missed_restores::{MISSED_RESTORES_FILE, MissedRestores};
 use self::peer_answers::PeerAnswers;
 use super::guest::GuestThreadMessage;
 use super::{GuestKeeper, POLL_INTERVAL, dead_links};
@@ -58,8 +58,10 @@ pub(super) struct ClusterGuestView {
     /// The state locations that restores have announced.
     pub(super) restored_locations: RestoredLocations,
     peer_answers: PeerAnswers,
-    /// `None` until the stored value has been read.
-    missed_restores: Option<MissedRestores>,
+    missed_restores: MissedRestores,
+    /// Why a missed restore keeps all guests from starting. This is set only after the peers have been asked,
+    /// so that the moment in which a restore spreads raises no alarm.
+    pub(super) missed_restore_obstacle: Option<String>,
 }
 
 fn read_local_status() -> Option<Status> {
@@ -94,10 +96,7 @@ pub(super) fn read_restored_locations(keeper: &GuestKeeper) -> Result<RestoredLo
     let check_answers = || lock(&keeper.cluster_view).peer_answers.check_sufficient(Instant::now());
     let may_skip_answers = check_answers().is_err() && needs_no_answer();
     let check = || {
-        let missed_restores = lock(&keeper.cluster_view).missed_restores.clone();
-        missed_restores
-            .ok_or("this host has not yet checked whether it has missed a restore")?
-            .check_none()?;
+        lock(&keeper.cluster_view).missed_restores.check_none()?;
         if may_skip_answers { Ok(()) } else { check_answers() }
     };
     if !wait::until_true(ANSWER_TIMEOUT, ANSWER_POLL_INTERVAL, || check().is_ok()) {
@@ -127,7 +126,7 @@ pub(super) fn follow_cluster_status(keeper: &GuestKeeper) {
         reachable_hosts: Vec::new(),
         peer_answers: PeerAnswers::default(),
         missed_restores: MissedRestores::default(),
-        missed_restores_file: MissedRestoresFile::default(),
+        has_reported_file_error: false,
     };
     let mut status_changes = StatusWatcher::new(status_watch::TRIGGER_FILE);
     loop {
@@ -152,7 +151,7 @@ struct StatusFollower {
     reachable_hosts: Vec<String>,
     peer_answers: PeerAnswers,
     missed_restores: MissedRestores,
-    missed_restores_file: MissedRestoresFile,
+    has_reported_file_error: bool,
 }
 
 impl StatusFollower {
@@ -188,6 +187,7 @@ impl StatusFollower {
         let pause = self.query_peers_if_due(status);
 
         let down = down_guests(status);
+        let obstacle = self.missed_restores.check_none().err();
         let view = ClusterGuestView {
             active_elsewhere,
             accepted_here,
@@ -197,7 +197,8 @@ impl StatusFollower {
             state_locations: self.state_locations.clone(),
             restored_locations: self.restored_locations.clone(),
             peer_answers: self.peer_answers.clone(),
-            missed_restores: Some(self.missed_restores.clone()),
+            missed_restores: self.missed_restores.clone(),
+            missed_restore_obstacle: obstacle.clone(),
         };
         let previous = std::mem::replace(&mut *lock(&keeper.cluster_view), view);
 
@@ -210,7 +211,9 @@ impl StatusFollower {
             }
             // While a guest is down, this host may suppress a failed test start so that it still gets to try
             // a real one. The guest is no longer down, so have its thread report any suppressed failure.
-            if previous.down_workloads.contains_key(&entry.workload) && !down.contains_key(&entry.workload) {
+            let has_come_up =
+                previous.down_workloads.contains_key(&entry.workload) && !down.contains_key(&entry.workload);
+            if has_come_up || obstacle != previous.missed_restore_obstacle {
                 entry.send(GuestThreadMessage::ReadAgain);
             }
         }
@@ -245,20 +248,23 @@ impl StatusFollower {
     fn update_missed_restores(&mut self, keeper: &GuestKeeper, status: &Status) {
         self.synchronise_missed_restores();
         self.missed_restores.update(status, self.restored_locations.version());
-        lock(&keeper.cluster_view).missed_restores = Some(self.missed_restores.clone());
+        lock(&keeper.cluster_view).missed_restores.clone_from(&self.missed_restores);
         self.synchronise_missed_restores();
     }
 
     fn synchronise_missed_restores(&mut self) {
-        let path = Path::new(MISSED_RESTORES_FILE);
-        if let Err(error) = self.missed_restores_file.synchronise(path, &mut self.missed_restores) {
+        let result = self.missed_restores.synchronise(Path::new(MISSED_RESTORES_FILE));
+        if let Err(error) = &result
+            && !self.has_reported_file_error
+        {
             eprintln!("warning: cannot keep track of missed restores in {MISSED_RESTORES_FILE}: {error}");
         }
+        self.has_reported_file_error = result.is_err();
     }
 
     /// Whether starts are held back until a peer answers.
     fn is_awaiting_peers(&self) -> bool {
-        !self.missed_restores.is_empty() || self.peer_answers.is_awaiting_peers(Instant::now())
+        self.missed_restores.needs_details() || self.peer_answers.is_awaiting_peers(Instant::now())
     }
 
     /// Asks the other hosts where each state is saved. The answer of the host that runs the guest takes

@@ -18,67 +18,97 @@ use serde::{Deserialize, Serialize};
 /// This file exists only while a restore is missing. An operator can delete it to let guests start.
 pub(super) const MISSED_RESTORES_FILE: &str = "/var/lib/palisade/missed-restores.json";
 
+/// The content of the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct MissedRestores {
+struct Announcements {
     /// The peers that have announced a higher version than this host knew, each with that version.
     announced_versions: BTreeMap<String, u64>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+enum StoredAnnouncements {
+    #[default]
+    NotReadYet,
+    /// No reading has succeeded so far. The value is the last error.
+    Unreadable(String),
+    /// What the file contained when it was last read or written.
+    Known(Announcements),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct MissedRestores {
+    current: Announcements,
+    stored: StoredAnnouncements,
 }
 
 impl MissedRestores {
     /// Notes the peers that are ahead of `known_version`, which covers all notes that this host has seen.
     pub(super) fn update(&mut self, status: &Status, known_version: u64) {
+        let versions = &mut self.current.announced_versions;
         for host in status.hosts.iter().filter(|host| status.view.contains(&host.name)) {
             if let Some(version) = host.restore_notes_version.filter(|version| *version > known_version) {
-                self.announced_versions.insert(host.name.clone(), version);
+                versions.insert(host.name.clone(), version);
             }
         }
-        // A higher version is no evidence here, because another restore on this host also raises it.
-        self.announced_versions
-            .retain(|peer, version| *version != known_version && status.host_named(peer).is_some());
+        // A higher version is no evidence here, because another restore on this host also raises it. Removing
+        // or renaming the peer does not undo its restore either.
+        versions.retain(|_, version| *version != known_version);
     }
 
     /// Notes that `peer` has sent its notes, and that `known_version` includes them.
     pub(super) fn record_answer(&mut self, peer: &str, known_version: u64) {
-        self.announced_versions.retain(|other, version| other != peer && *version > known_version);
+        self.current.announced_versions.retain(|other, version| other != peer && *version > known_version);
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.announced_versions.is_empty()
+    /// Whether the details of a restore are missing, so that the peers have to be asked for them.
+    pub(super) fn needs_details(&self) -> bool {
+        !self.current.announced_versions.is_empty()
     }
 
-    /// Fails if a guest must not start yet.
+    /// SAFE-13: fails if a guest must not start yet, because its disks may be outdated.
     pub(super) fn check_none(&self) -> Result<(), String> {
-        let Some(peer) = self.announced_versions.keys().next() else { return Ok(()) };
-        Err(format!(
-            "a VM was restored to another directory, and this host cannot get the details from {peer}. It starts no VM until then, because it might use outdated disks. Check that the agents reach each other over TCP. If {peer} is gone for good, repeat that restore here with `--to` and `--no-start`, and then delete {MISSED_RESTORES_FILE}"
-        ))
-    }
-}
-
-/// Keeps a [`MissedRestores`] and its file in agreement.
-#[derive(Default)]
-pub(super) struct MissedRestoresFile {
-    /// What the file contained when it was last read or written.
-    stored: MissedRestores,
-}
-
-impl MissedRestoresFile {
-    /// Writes `current` if it has changed, and otherwise replaces it with the content of the file. After an
-    /// error, `current` stays as it is, and the next call tries again.
-    pub(super) fn synchronise(&mut self, path: &Path, current: &mut MissedRestores) -> io::Result<()> {
-        if *current == self.stored {
-            *current = GUEST_STATE.read(path)?.unwrap_or_default();
-        } else if current.is_empty() {
-            PrivateFiles.remove(path)?;
-        } else {
-            file::replace(
-                path,
-                &GUEST_STATE.encode(current)?,
-                FileAccess::Private,
-                Durability::PowerFailure,
-            )?;
+        if let Some(peer) = self.current.announced_versions.keys().next() {
+            return Err(format!(
+                "a VM was restored to another directory, and this host cannot get the details from {peer}. It starts no VM until then, because it might use outdated disks. Check that the agents reach each other over TCP. If {peer} is gone for good, repeat that restore here with `--to` and `--no-start`, and then delete {MISSED_RESTORES_FILE}"
+            ));
         }
-        self.stored.clone_from(current);
+        match &self.stored {
+            StoredAnnouncements::Known(_) => Ok(()),
+            StoredAnnouncements::NotReadYet => {
+                Err("this host has not yet checked whether it has missed a restore".to_owned())
+            }
+            StoredAnnouncements::Unreadable(error) => Err(format!(
+                "this host may have missed the restore of a VM to another directory, and cannot read its record of that: {error}. It starts no VM, because it might use outdated disks. Check that the agents reach each other over TCP, and then delete that file"
+            )),
+        }
+    }
+
+    /// Writes the file if the announcements have changed, and otherwise reads them from it. After an error,
+    /// the announcements stay as they are, and the next call tries again.
+    pub(super) fn synchronise(&mut self, path: &Path) -> io::Result<()> {
+        let StoredAnnouncements::Known(stored) = &self.stored else { return self.load(path) };
+        if self.current == *stored {
+            self.current = GUEST_STATE.read(path)?.unwrap_or_default();
+        } else if self.needs_details() {
+            let bytes = GUEST_STATE.encode(&self.current)?;
+            file::replace(path, &bytes, FileAccess::Private, Durability::PowerFailure)?;
+        } else {
+            PrivateFiles.remove(path)?;
+        }
+        self.stored = StoredAnnouncements::Known(self.current.clone());
+        Ok(())
+    }
+
+    /// Adds what an earlier process has stored. The file is never replaced before this has succeeded.
+    fn load(&mut self, path: &Path) -> io::Result<()> {
+        let stored: Announcements = GUEST_STATE
+            .read(path)
+            .inspect_err(|error| self.stored = StoredAnnouncements::Unreadable(error.to_string()))?
+            .unwrap_or_default();
+        for (peer, version) in &stored.announced_versions {
+            self.current.announced_versions.entry(peer.clone()).or_insert(*version);
+        }
+        self.stored = StoredAnnouncements::Known(stored);
         Ok(())
     }
 }
@@ -103,8 +133,15 @@ mod tests {
         }
     }
 
+    fn without_file() -> MissedRestores {
+        MissedRestores {
+            stored: StoredAnnouncements::Known(Announcements::default()),
+            ..MissedRestores::default()
+        }
+    }
+
     fn after_announcement_of_5() -> MissedRestores {
-        let mut missed = MissedRestores::default();
+        let mut missed = without_file();
         missed.update(&status("abc", Some(5)), 4);
         missed
     }
@@ -114,7 +151,7 @@ mod tests {
         for (view, version, may_start) in
             [("abc", Some(5), false), ("ab", Some(5), true), ("abc", Some(4), true), ("abc", None, true)]
         {
-            let mut missed = MissedRestores::default();
+            let mut missed = without_file();
             missed.update(&status(view, version), 4);
             assert_eq!(missed.check_none().is_ok(), may_start, "{view} {version:?}");
         }
@@ -130,18 +167,47 @@ mod tests {
     }
 
     #[test]
-    fn a_missed_restore_outlasts_a_restart_until_its_file_is_deleted() {
+    fn safe_13_a_missed_restore_outlasts_the_removal_of_the_peer() {
+        let mut missed = after_announcement_of_5();
+        let mut status = status("ab", None);
+        status.hosts.retain(|host| host.name != "c");
+        missed.update(&status, 4);
+        assert!(missed.check_none().is_err());
+    }
+
+    #[test]
+    fn safe_13_a_missed_restore_outlasts_a_restart_until_its_file_is_deleted() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("missed-restores.json");
-        MissedRestoresFile::default().synchronise(&path, &mut after_announcement_of_5()).unwrap();
+        after_announcement_of_5().synchronise(&path).unwrap();
 
-        let (mut file, mut missed) = (MissedRestoresFile::default(), MissedRestores::default());
-        file.synchronise(&path, &mut missed).unwrap();
-        assert_eq!(missed, after_announcement_of_5());
+        let mut missed = MissedRestores::default();
+        missed.synchronise(&path).unwrap();
+        assert!(missed.needs_details());
 
         palisade_os::destroy::set_aside(&path).unwrap();
-        file.synchronise(&path, &mut missed).unwrap();
-        assert!(missed.is_empty());
+        missed.synchronise(&path).unwrap();
+        assert_eq!(missed.check_none(), Ok(()));
+    }
+
+    #[test]
+    fn safe_13_an_unreadable_file_is_kept_and_holds_starts_back_until_it_is_deleted() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("missed-restores.json");
+        for content in ["", r#"{"announced_versions":{"c""#, r#"{"format":99}"#] {
+            std::fs::write(&path, content).unwrap();
+            let mut missed = MissedRestores::default();
+            missed.update(&status("abc", Some(5)), 4);
+            missed.synchronise(&path).unwrap_err();
+            missed.record_answer("c", 5);
+            missed.synchronise(&path).unwrap_err();
+            assert!(missed.check_none().unwrap_err().contains(path.to_str().unwrap()), "{content}");
+            assert_eq!(std::fs::read_to_string(&path).unwrap(), content);
+
+            palisade_os::destroy::set_aside(&path).unwrap();
+            missed.synchronise(&path).unwrap();
+            assert_eq!(missed.check_none(), Ok(()), "{content}");
+        }
     }
 
     #[test]

@@ -72,6 +72,11 @@ impl GuestThread {
                 }
             }
         }
+        // This takes precedence, because the checks above may have looked at outdated disks.
+        if let Some(obstacle) = &lock(&self.keeper.cluster_view).missed_restore_obstacle {
+            reading.start_obstacle = Some(obstacle.clone());
+            reading.is_disk_locked_elsewhere = false;
+        }
         let difference = self.difference_from_xml_file();
         if is_active {
             reading.difference_from_xml = difference;
