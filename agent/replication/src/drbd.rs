@@ -402,16 +402,7 @@ impl ReplicaStore for DrbdReplica {
         self.next_full_poll_at = Instant::now();
         match order {
             ReplicaOrder::StoreSyncSet(sync_set) => {
-                let file = self.read_replica_file()?;
-                let is_new = |generation| !file.sync_set.generations.contains(generation);
-                if sync_set.written_by.is_some_and(|writer| writer.host == file.host) {
-                    // Never clear the flag here. Further sync sets may be stored between the operator's
-                    // decision and the promotion that needs the flag.
-                    self.is_loss_accepted |= sync_set.generations.iter().any(is_new);
-                    self.may_be_superseded = false;
-                    self.clear_acknowledged_writes_marker()?;
-                }
-                self.write_replica_file(&ReplicaFile { sync_set: sync_set.clone(), ..file })?;
+                self.store_sync_set(&sync_set)?;
                 agent.report(ReplicaReport::SyncSetStored(sync_set));
             }
             ReplicaOrder::WaitForStandbys { hosts, order_number } => {

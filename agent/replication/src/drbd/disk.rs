@@ -62,6 +62,22 @@ impl DrbdReplica {
         write_replica_file(self.attached_folder()?, file)
     }
 
+    /// Stores a sync set. If this host has begun a new generation with it, an operator has accepted a loss.
+    pub(super) fn store_sync_set(&mut self, sync_set: &SyncSet) -> Result<(), String> {
+        let file = self.read_replica_file()?;
+        if sync_set.written_by.is_some_and(|writer| writer.host == file.host) {
+            self.may_be_superseded = false;
+            // SAFE-13: without its disk, the keeper knows no generation, so every one would look new.
+            self.attached_folder()?;
+            // Never clear the flag here. Further sync sets may be stored between the operator's decision and
+            // the promotion that needs the flag.
+            let is_new = |generation| !file.sync_set.generations.contains(generation);
+            self.is_loss_accepted |= sync_set.generations.iter().any(is_new);
+            self.clear_acknowledged_writes_marker()?;
+        }
+        self.write_replica_file(&ReplicaFile { sync_set: sync_set.clone(), ..file })
+    }
+
     /// Reports the replica's state to the agent if it has changed.
     pub(super) fn report_disk(&mut self, disk: DiskState, agent: &AgentLink) -> Result<(), String> {
         let mut file = self.read_replica_file()?;
@@ -208,7 +224,7 @@ impl DrbdReplica {
 
     /// Removes [`ACKNOWLEDGED_WRITES_MARKER`] before this host becomes the primary. The next write of the replica
     /// file makes the removal durable.
-    pub(super) fn clear_acknowledged_writes_marker(&self) -> Result<(), String> {
+    fn clear_acknowledged_writes_marker(&self) -> Result<(), String> {
         let path = self.attached_folder()?.join(ACKNOWLEDGED_WRITES_MARKER);
         PrivateFiles.remove(&path).map_err(with_path(&path))
     }
@@ -224,4 +240,36 @@ impl DrbdReplica {
 pub(super) fn write_replica_file(folder: &Path, file: &ReplicaFile) -> Result<(), String> {
     fs::create_dir_all(folder).map_err(with_path(folder))?;
     file.write(folder)
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_proto::{HostId, Incarnation};
+
+    use super::*;
+
+    #[test]
+    fn safe_13_only_a_new_generation_counts_as_an_accepted_loss() {
+        let folder = tempfile::tempdir().unwrap();
+        let me = Incarnation::new(HostId::new(0).unwrap(), [1; 8]);
+        let sync_set = |generation| SyncSet {
+            generations: [generation].into_iter().collect(),
+            written_by: Some(me),
+            ..SyncSet::default()
+        };
+        let file = ReplicaFile::new(me.host, ReplicaState::Usable, sync_set(7));
+        write_replica_file(folder.path(), &file).unwrap();
+        let settings = serde_json::json!({ "me": me.host, "hosts": {}, "password": "" });
+        let mut replica = DrbdReplica::new("shop");
+        replica.settings = Some(serde_json::from_value(settings).unwrap());
+
+        // A restarted keeper can get a pending order before it has looked at its disk.
+        replica.store_sync_set(&sync_set(7)).unwrap_err();
+        replica.replica_file_folder = Some(folder.path().to_owned());
+        replica.store_sync_set(&sync_set(7)).unwrap();
+        assert!(!replica.is_loss_accepted);
+
+        replica.store_sync_set(&sync_set(8)).unwrap();
+        assert!(replica.is_loss_accepted);
+    }
 }
