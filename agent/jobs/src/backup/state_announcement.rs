@@ -48,7 +48,7 @@ fn warn_about_uninformed_hosts(status: &Status, location: &GuestStateLocation) {
             && agent::status_at(host).is_ok_and(|peer_status| follows_announcement(&peer_status, location));
         if !is_informed {
             eprintln!(
-                "warning: {host} is unreachable or runs a release before 0.6, and may start {} from its previous disks. Keep their storage unmounted on {host}, even after a reboot, until {host} is a member while the VM runs",
+                "warning: {host} is unreachable or runs a release before 0.6, and may start {} from its previous disks. Keep their storage unmounted on {host}, even after a reboot, until {host} is a member while the VM runs. If {host} gets heartbeats but cannot connect over TCP, it starts no VM at all",
                 location.domain
             );
         }

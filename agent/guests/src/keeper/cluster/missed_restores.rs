@@ -18,6 +18,9 @@ use serde::{Deserialize, Serialize};
 /// This file exists only while a restore is missing. An operator can delete it to let guests start.
 pub(super) const MISSED_RESTORES_FILE: &str = "/var/lib/palisade/missed-restores.json";
 
+/// The advice for an operator who cannot get the details from any other host.
+const LAST_RESORT: &str = "look on the shared storage for the VM that has disks in two directories. Repeat its restore here with `--to` and `--no-start`, which sets the VM back to its backup";
+
 /// The content of the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Announcements {
@@ -69,7 +72,7 @@ impl MissedRestores {
     pub(super) fn check_none(&self) -> Result<(), String> {
         if let Some(peer) = self.current.announced_versions.keys().next() {
             return Err(format!(
-                "a VM was restored to another directory, and this host cannot get the details from {peer}. It starts no VM until then, because it might use outdated disks. Check that the agents reach each other over TCP. If {peer} is gone for good, repeat that restore here with `--to` and `--no-start`, and then delete {MISSED_RESTORES_FILE}"
+                "this or another VM was restored to another directory, and this host cannot get the details from {peer}. It starts no VM until then, because it might use outdated disks. Check that the agents reach each other over TCP. If {peer} is gone for good, {LAST_RESORT}. Then delete {MISSED_RESTORES_FILE}"
             ));
         }
         match &self.stored {
@@ -78,7 +81,7 @@ impl MissedRestores {
                 Err("this host has not yet checked whether it has missed a restore".to_owned())
             }
             StoredAnnouncements::Unreadable(error) => Err(format!(
-                "this host may have missed the restore of a VM to another directory, and cannot read its record of that: {error}. It starts no VM, because it might use outdated disks. Check that the agents reach each other over TCP, and then delete that file"
+                "this host may have missed the restore of a VM to another directory, and cannot read its record of that: {error}. It starts no VM, because it might use outdated disks. If the host that restored the VM is reachable over TCP, or no VM was ever restored with `--to`, delete that file. Otherwise, {LAST_RESORT}. Then delete {MISSED_RESTORES_FILE}"
             )),
         }
     }
