@@ -62,8 +62,7 @@ fn tolerated_faults_do_no_harm() {
         212_363_662,
         // An isolated host thaws after a reload, while fencing is disarmed. Its workload runs elsewhere.
         84_817_357,
-        // A host regains its quorum, arms its watchdog, and adds a voter in the same instant, which ends the
-        // quorum again.
+        // A host regains its quorum, and adds a voter in the same instant, which ends the quorum again.
         48_716_777,
         48_731_791,
     ];
