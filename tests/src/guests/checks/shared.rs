@@ -8,7 +8,9 @@ use super::ensure;
 use super::host_pair::{
     HOSTS, HostPair, PairWorkload, STORAGE_TIMEOUT, add_disks, address, check_all_present,
 };
-use super::hypervisor::{self, GUEST_PID_COMMAND, GUEST_RUNS_COMMAND, NO_DENIALS_COMMAND, TIMEOUT, run};
+use super::hypervisor::{
+    self, ALLOW_SLOW_STARTS_COMMAND, GUEST_PID_COMMAND, GUEST_RUNS_COMMAND, NO_DENIALS_COMMAND, TIMEOUT, run,
+};
 use crate::guests::guest::STORAGE_NETWORKS;
 use crate::guests::{GuestHardware, QemuGuest, Rack, scripts_dir};
 use crate::lab::error::{Context, Result};
@@ -68,6 +70,7 @@ impl<'a> SharedStorageCluster<'a> {
             self.run_on_server("storage prepare")?;
         }
         run(&mut self.pair, 0, "storage protect")?;
+        run(&mut self.pair, 0, ALLOW_SLOW_STARTS_COMMAND)?;
         self.await_failover_ready(0)
     }
 

@@ -55,7 +55,6 @@ pub(in crate::guests::checks) fn check_with_faults<const SEED: u64>(rack: &Rack)
     use Fault::{HostsPartitioned, ReceiverDies, ReceiversAgentIsKilled, SenderDies, SendersAgentIsKilled};
     let mut pair = HostPair::start(rack, PairWorkload::SingleGuest)?;
     replicate_guest(&mut pair).context("the guest is protected")?;
-    run(&mut pair, 0, ALLOW_SLOW_STARTS_COMMAND)?;
     leave_unkillable_process(&mut pair).context("the keeper leaves a process that cannot be killed")?;
     let (migration_time, mut random) =
         (migrate(&mut pair, 1).context("the guest migrates")?, Random::new(SEED));
@@ -108,6 +107,7 @@ pub(super) fn replicate_guest(pair: &mut HostPair<'_>) -> Result<()> {
     run(pair, 0, "virsh dominfo shop | grep 'libvirt-.*(enforcing)'")?;
     let pid_before = run(pair, 0, GUEST_PID_COMMAND)?;
     run(pair, 0, "palisade guest add --all --copy --yes")?;
+    run(pair, 0, ALLOW_SLOW_STARTS_COMMAND)?;
     ensure(run(pair, 0, GUEST_PID_COMMAND)? == pid_before, || "the guest was restarted".to_owned())
 }
 

@@ -9,7 +9,9 @@ use super::guest::{await_failover_ready, move_command};
 use crate::guests::Rack;
 use crate::guests::checks::ensure;
 use crate::guests::checks::host_pair::{HostPair, PairWorkload};
-use crate::guests::checks::hypervisor::{GUEST_PID_COMMAND, GUEST_RUNS_COMMAND, TIMEOUT, run};
+use crate::guests::checks::hypervisor::{
+    ALLOW_SLOW_STARTS_COMMAND, GUEST_PID_COMMAND, GUEST_RUNS_COMMAND, TIMEOUT, run,
+};
 use crate::lab::error::{Context, Result};
 
 const CAN_FAIL_OVER_COMMAND: &str =
@@ -68,6 +70,7 @@ fn kill_after_each_step(pair: &mut HostPair<'_>) -> Result<()> {
         println!("killed after: {step}");
     }
     run(pair, 0, &format!("{ADD_COMMAND} && grep -q :7801 /os/etc/drbd.d/shop.res"))?;
+    run(pair, 0, ALLOW_SLOW_STARTS_COMMAND)?;
     pair.wait_for(1, CAN_FAIL_OVER_COMMAND)?;
     await_failover_ready(pair)?;
     ensure(run(pair, 0, GUEST_PID_COMMAND)? == pid_before, || "the guest was restarted".to_owned())

@@ -101,8 +101,6 @@ fn rebuild_cluster(pair: &mut HostPair<'_>) -> Result<()> {
         let unpack = format!("echo {} | in-debian sh -c 'base64 -d | tar -xz'", files.trim());
         run(pair, id, &format!("{unpack} && in-debian vgcreate --quiet data /dev/vda"))?;
     }
-    // On an emulated host, the first start of a guest after a boot can take more than the default of 30 s.
-    run(pair, 1, "sed -i '/^..workload..$/a start_timeout = \"5min\"' /os/etc/palisade/cluster.toml")?;
     let restore = "palisade push --yes && palisade start && palisade restore shop --replace --yes";
     println!("{}", run(pair, 1, restore)?);
     pair.repair()?;
