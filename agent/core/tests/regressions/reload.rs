@@ -227,6 +227,61 @@ fn a_host_is_busy_with_an_added_workload_until_it_has_polled_it() {
     assert!(bench.has_alarm("because the agent did not start it"));
 }
 
+/// `palisade guest add` promises not to restart the guest. Its first poll may come while libvirt is too slow
+/// to report the autostart setting, or while the quorum is briefly interrupted.
+#[test]
+fn an_added_guest_keeps_running_despite_an_unknown_autostart_or_a_lapse_of_the_quorum() {
+    for has_quorum in [true, false] {
+        let mut bench = with_added_guest();
+        if has_quorum {
+            let reason = "cannot determine whether workload vm starts automatically at boot".to_owned();
+            report_guest(&mut bench, WorkloadReport::AutostartReason(Some(reason)));
+        } else {
+            while bench.engine.is_quorate(Time(bench.now)) {
+                bench.advance(100);
+            }
+        }
+
+        report_guest(&mut bench, WorkloadReport::StateObserved(WorkloadRunState::Running));
+        bench.run_with_peers(2_000, &peers());
+
+        assert!(!bench.workload_actions.contains(&(GUEST, WorkloadAction::Kill)), "quorum: {has_quorum}");
+        assert!(bench.last_heartbeat().is_running(GUEST), "quorum: {has_quorum}");
+    }
+}
+
+/// After the first poll has found the guest stopped, libvirt itself may have started it.
+#[test]
+fn safe_9_an_added_guest_with_an_autostart_is_killed_if_it_appears_after_the_first_poll() {
+    let mut bench = with_added_guest();
+    report_guest(&mut bench, WorkloadReport::AutostartReason(Some("libvirt starts it".to_owned())));
+
+    report_guest(&mut bench, WorkloadReport::StateObserved(WorkloadRunState::Stopped));
+    report_guest(&mut bench, WorkloadReport::StateObserved(WorkloadRunState::Running));
+
+    assert_eq!(bench.workload_actions.last(), Some(&(GUEST, WorkloadAction::Kill)));
+}
+
+const GUEST: WorkloadId = WorkloadId(1);
+
+/// Returns a member that has just loaded a configuration with a new guest, and has not polled it yet.
+fn with_added_guest() -> Bench {
+    let guest =
+        "[[workload]]\nid = 1\nname = \"vm\"\nhosts = [\"a\", \"b\"]\nlibvirt = { domain = \"vm\" }\n";
+    let mut bench = Bench::new(3, "", &peers());
+    bench.run_with_peers(2_500, &peers());
+    bench.report(WorkloadReport::Started);
+    bench.cluster = parse_cluster(&(config_text(3, "", &[0]) + guest));
+    bench.engine.handle_reload(bench.cluster.clone(), Time(bench.now)).unwrap();
+    bench.process_actions();
+    bench
+}
+
+fn report_guest(bench: &mut Bench, report: WorkloadReport) {
+    bench.engine.handle_workload_report(GUEST, report, Time(bench.now));
+    bench.process_actions();
+}
+
 /// The fence device and the links of a removed host are never tested again, so the reload has to clear its
 /// alarms. Otherwise they would stay until the agent restarts.
 #[test]

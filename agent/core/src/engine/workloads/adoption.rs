@@ -5,7 +5,8 @@
 //! the workload as busy in its heartbeats, so that no other host starts it once it is managed again (SAFE-1).
 //!
 //! The workload may become managed again before any host has noticed that it is running. Therefore, each of
-//! its hosts polls it at that moment, and reports it as busy until the result arrives.
+//! its hosts polls it at that moment, and reports it as busy until the result arrives. A guest that is added
+//! to the configuration while it runs in libvirt is adopted in the same way.
 //!
 //! A host that is still joining the cluster can adopt a workload too, but the members cannot fence that host.
 //! So it keeps the workload only while the workload is unmanaged and a member is reachable. A workload that
@@ -29,7 +30,7 @@ const KILL_TIME: Duration = Duration::secs(5);
 pub(super) struct Adoptions {
     /// The workloads that were unmanaged when the engine processed its previous input.
     unmanaged: WorkloadSet,
-    /// The workloads that this host has adopted, or is polling because they have become managed again. A
+    /// The workloads that this host has adopted, or is polling because they have just become managed. A
     /// workload stays in this set until the host is no longer busy with it.
     workloads: WorkloadSet,
 }
@@ -44,6 +45,11 @@ impl Adoptions {
 
     pub(super) fn contains(&self, id: WorkloadId) -> bool {
         self.workloads.contains(id)
+    }
+
+    /// Allows the adoption of a workload that has just become managed, until a poll finds it stopped.
+    pub(super) fn allow(&mut self, id: WorkloadId) {
+        self.workloads.insert(id);
     }
 }
 
@@ -94,10 +100,10 @@ impl Engine {
                 && (!is_busy_elsewhere || mutant::is_active(Mutant::AdoptWorkloadClaimedElsewhere));
         }
 
-        // When a workload becomes managed again, all of its hosts are busy while they poll it. So only a host
-        // that actually runs the workload prevents the adoption.
-        let is_managed_again = self.workloads.phase(id).is_some() && self.workloads.adoptions.contains(id);
-        is_managed_again && self.is_admitted() && !self.runs_on_another_host(id)
+        // When a workload becomes managed, all of its hosts are busy while they poll it. So only a host that
+        // actually runs the workload prevents the adoption.
+        let is_newly_managed = self.workloads.phase(id).is_some() && self.workloads.adoptions.contains(id);
+        is_newly_managed && self.is_admitted() && !self.runs_on_another_host(id)
     }
 
     /// Whether this host is one of the workload's hosts, and is in a state in which a workload may run on it.
@@ -169,7 +175,7 @@ impl Engine {
             return;
         }
         if !mutant::is_active(Mutant::SkipWorkloadCheckWhenManagedAgain) {
-            self.workloads.adoptions.workloads.insert(id);
+            self.workloads.adoptions.allow(id);
             self.check_for_workload(id);
         }
     }
