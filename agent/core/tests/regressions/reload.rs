@@ -250,6 +250,27 @@ fn an_added_guest_keeps_running_despite_an_unknown_autostart_or_a_lapse_of_the_q
     }
 }
 
+#[test]
+fn an_added_guest_survives_a_restart_of_the_agent_before_its_first_poll() {
+    for state in [WorkloadRunState::Running, WorkloadRunState::Stopped] {
+        let bench = with_added_guest();
+        let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
+        let mut bench = Bench::start_unpolled(bench.cluster.clone(), saved, bench.now + 50);
+        bench.run_with_peers(300, &peers());
+        assert!(bench.last_heartbeat().busy_workloads.contains(GUEST), "the guest may be running here");
+        assert!(!bench.last_heartbeat().is_running(GUEST));
+
+        let is_running = state == WorkloadRunState::Running;
+        report_guest(&mut bench, WorkloadReport::AutostartReason(Some("it is unknown".to_owned())));
+        report_guest(&mut bench, WorkloadReport::StateObserved(state));
+        bench.run_with_peers(2_000, &peers());
+
+        assert!(!bench.workload_actions.contains(&(GUEST, WorkloadAction::Kill)));
+        assert_eq!(bench.last_heartbeat().is_running(GUEST), is_running);
+        assert_eq!(bench.last_heartbeat().busy_workloads.contains(GUEST), is_running);
+    }
+}
+
 /// After the first poll has found the guest stopped, libvirt itself may have started it.
 #[test]
 fn safe_9_an_added_guest_with_an_autostart_is_killed_if_it_appears_after_the_first_poll() {

@@ -250,7 +250,7 @@ impl Engine {
         let claims = if mutant::is_active(Mutant::SkipSavingClaims) {
             Vec::new()
         } else {
-            self.workloads.local_phases().keys().copied().collect()
+            self.workloads.local_phases().keys().copied().filter(|id| !self.is_adoptable_guest(*id)).collect()
         };
 
         let saved = PersistedState {

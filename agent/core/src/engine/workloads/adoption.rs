@@ -12,6 +12,7 @@
 //! So it keeps the workload only while the workload is unmanaged and a member is reachable. A workload that
 //! is found by the very first poll of a joining host is never adopted (SAFE-9).
 
+use palisade_config::Workload;
 use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, Heartbeat, WorkloadId, WorkloadSet};
@@ -76,9 +77,24 @@ impl Engine {
 
         self.alarms.clear(&mut self.actions, (id, AlarmCode::StartedOutsideAgent));
         let reason = WorkloadChangeReason::FoundRunning;
-        let detail = format!("{reason}, because it was started by hand while it was unmanaged");
+        let detail = format!("{reason}, because it was started while the cluster did not manage it");
         self.record_workload_state(id, WorkloadState::Running, detail, Some(reason));
         true
+    }
+
+    /// Whether the workload is a guest that has just become managed, and that has not been polled since.
+    pub(in crate::engine) fn is_adoptable_guest(&self, id: WorkloadId) -> bool {
+        self.workloads.phase(id) == Some(WorkloadPhase::NotCheckedYet)
+            && self.workloads.adoptions.contains(id)
+            && self.cluster.workload(id).is_some_and(Workload::is_plain_libvirt_guest)
+    }
+
+    /// Keeps waiting for the first poll of a guest that the previous agent process was about to adopt.
+    pub(super) fn resume_adoption(&mut self, id: WorkloadId) {
+        if self.cluster.workload(id).is_some_and(Workload::is_plain_libvirt_guest) {
+            self.workloads.local_phases.entry(id).or_insert(WorkloadPhase::NotCheckedYet);
+            self.workloads.adoptions.allow(id);
+        }
     }
 
     fn may_adopt(&self, id: WorkloadId) -> bool {
