@@ -11,6 +11,7 @@
 
 mod base;
 mod lock;
+mod new_workloads;
 pub(crate) mod outdated_hosts;
 mod push;
 

@@ -11,7 +11,7 @@ use palisade_client::join_with_and;
 use palisade_config::{Cluster, ConfigWithText, SecretRef};
 use zeroize::Zeroizing;
 
-use super::outdated_hosts;
+use super::{new_workloads, outdated_hosts};
 use crate::backups::operator_reason;
 use crate::command::{CommandError, print};
 use crate::config_files::CONFIG_PATH;
@@ -95,7 +95,7 @@ pub(crate) fn push_with_files(
         &hosts_with_local_edits(hosts.all(), &host_facts, active_config().as_ref().map(ConfigWithText::text)),
         &|reports| {
             if host_facts.iter().any(|host| host.is_agent_running) {
-                reject_new_workloads_without_agent(reports)?;
+                new_workloads::reject_if_running_without_agent(reports)?;
             }
             confirm(reports).and_then(|()| hosts.lock_config())
         },
@@ -106,21 +106,6 @@ pub(crate) fn push_with_files(
     let absent: Vec<String> = hosts.absent_hosts().iter().map(|(name, _)| name.clone()).collect();
     print(&push_summary(&reloaded, &absent));
     Ok(())
-}
-
-/// Fails if a workload that is being added runs on a host whose agent is stopped.
-///
-/// SAFE-1: that host cannot report the workload as busy, so the agents of the other hosts would start it a
-/// second time.
-fn reject_new_workloads_without_agent(reports: &StagingReports) -> Result<(), CommandError> {
-    let Some(active) = active_config() else { return Ok(()) };
-    let is_new = |name: &String| active.cluster().workloads.iter().all(|workload| workload.name != *name);
-    match reports.running_without_agent.iter().find(|(_, workload)| is_new(workload)) {
-        Some((host, workload)) => Err(CommandError::failed(format!(
-            "{workload} runs on {host}, but the agent of {host} is stopped, so another host would start {workload} a second time. First start that agent, or stop {workload} there"
-        ))),
-        None => Ok(()),
-    }
 }
 
 /// Returns all files that the configuration refers to. Each is taken from `generated` if it is there, and
