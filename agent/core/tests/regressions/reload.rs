@@ -253,7 +253,9 @@ fn an_added_guest_keeps_running_despite_an_unknown_autostart_or_a_lapse_of_the_q
 #[test]
 fn an_added_guest_survives_a_restart_of_the_agent_before_its_first_poll() {
     for state in [WorkloadRunState::Running, WorkloadRunState::Stopped] {
-        let bench = with_added_guest();
+        let mut bench = with_added_guest();
+        // The engine saves its state with the next heartbeat.
+        bench.run_with_peers(300, &peers());
         let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
         let mut bench = Bench::start_unpolled(bench.cluster.clone(), saved, bench.now + 50);
         bench.run_with_peers(300, &peers());
