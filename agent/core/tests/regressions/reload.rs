@@ -231,77 +231,129 @@ fn a_host_is_busy_with_an_added_workload_until_it_has_polled_it() {
 /// to report the autostart setting, or while the quorum is briefly interrupted.
 #[test]
 fn an_added_guest_keeps_running_despite_an_unknown_autostart_or_a_lapse_of_the_quorum() {
-    for has_quorum in [true, false] {
-        let mut bench = with_added_guest();
-        if has_quorum {
-            let reason = "cannot determine whether workload vm starts automatically at boot".to_owned();
-            report_guest(&mut bench, WorkloadReport::AutostartReason(Some(reason)));
-        } else {
-            while bench.engine.is_quorate(Time(bench.now)) {
-                bench.advance(100);
+    for parts in [PLAIN_GUEST, GUEST_WITH_XML, GUEST_WITH_MOUNT] {
+        for has_quorum in [true, false] {
+            let mut bench = with_added_workload(parts);
+            if has_quorum {
+                let reason = "cannot determine whether workload vm starts automatically at boot".to_owned();
+                report_added(&mut bench, WorkloadReport::AutostartReason(Some(reason)));
+            } else {
+                while bench.engine.is_quorate(Time(bench.now)) {
+                    bench.advance(100);
+                }
+            }
+
+            report_added(&mut bench, WorkloadReport::StateObserved(WorkloadRunState::Running));
+            bench.run_with_peers(2_000, &peers());
+
+            let case = format!("{parts}, quorum: {has_quorum}");
+            assert!(!bench.workload_actions.contains(&(ADDED, WorkloadAction::Kill)), "{case}");
+            assert!(bench.last_heartbeat().is_running(ADDED), "{case}");
+        }
+    }
+}
+
+/// The file system may be mounted on every host, while the guest runs on another one.
+#[test]
+fn safe_1_an_added_guest_is_not_adopted_by_a_host_that_only_has_its_mount() {
+    let mut bench = with_added_workload(GUEST_WITH_MOUNT);
+
+    let partly_running = WorkloadRunState::PartlyRunning("the guest is not running".to_owned());
+    report_added(&mut bench, WorkloadReport::StateObserved(partly_running));
+    bench.run_with_peers(2_000, &peers());
+
+    assert!(!bench.last_heartbeat().is_running(ADDED));
+    assert_eq!(bench.workload_actions.last(), Some(&(ADDED, WorkloadAction::Kill)));
+}
+
+/// The engine saves its state with the next heartbeat, so an earlier restart leaves no trace of the workload.
+#[test]
+fn safe_1_a_host_stays_busy_with_an_added_workload_if_its_agent_restarts_before_the_first_poll() {
+    for parts in [PLAIN_GUEST, SERVICE] {
+        for has_saved_state in [false, true] {
+            let mut bench = with_added_workload(parts);
+            if has_saved_state {
+                bench.run_with_peers(300, &peers());
+            }
+            assert_eq!(bench.saved.claims.contains(&ADDED), has_saved_state);
+
+            let mut bench = restarted(&restarted(&bench));
+            bench.run_with_peers(3_000, &peers());
+
+            let case = format!("{parts}, saved: {has_saved_state}");
+            assert!(bench.last_heartbeat().busy_workloads.contains(ADDED), "{case}");
+            assert!(!bench.last_heartbeat().is_running(ADDED), "{case}");
+            for action in [WorkloadAction::Start, WorkloadAction::Kill] {
+                assert!(!bench.workload_actions.contains(&(ADDED, action)), "{case}");
             }
         }
-
-        report_guest(&mut bench, WorkloadReport::StateObserved(WorkloadRunState::Running));
-        bench.run_with_peers(2_000, &peers());
-
-        assert!(!bench.workload_actions.contains(&(GUEST, WorkloadAction::Kill)), "quorum: {has_quorum}");
-        assert!(bench.last_heartbeat().is_running(GUEST), "quorum: {has_quorum}");
     }
 }
 
 #[test]
-fn an_added_guest_survives_a_restart_of_the_agent_before_its_first_poll() {
-    for state in [WorkloadRunState::Running, WorkloadRunState::Stopped] {
-        let mut bench = with_added_guest();
-        // The engine saves its state with the next heartbeat.
-        bench.run_with_peers(300, &peers());
-        let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
-        let mut bench = Bench::start_unpolled(bench.cluster.clone(), saved, bench.now + 50);
-        bench.run_with_peers(300, &peers());
-        assert!(bench.last_heartbeat().busy_workloads.contains(GUEST), "the guest may be running here");
-        assert!(!bench.last_heartbeat().is_running(GUEST));
-
+fn the_first_poll_after_a_restart_decides_whether_an_added_workload_runs_here() {
+    let unknown_autostart = || Some("it is unknown".to_owned());
+    let cases = [
+        (PLAIN_GUEST, unknown_autostart(), WorkloadRunState::Running),
+        (PLAIN_GUEST, unknown_autostart(), WorkloadRunState::Stopped),
+        (SERVICE, None, WorkloadRunState::Running),
+    ];
+    for (parts, autostart, state) in cases {
+        let mut bench = restarted(&with_added_workload(parts));
         let is_running = state == WorkloadRunState::Running;
-        report_guest(&mut bench, WorkloadReport::AutostartReason(Some("it is unknown".to_owned())));
-        report_guest(&mut bench, WorkloadReport::StateObserved(state));
+
+        report_added(&mut bench, WorkloadReport::AutostartReason(autostart));
+        report_added(&mut bench, WorkloadReport::StateObserved(state));
         bench.run_with_peers(2_000, &peers());
 
-        assert!(!bench.workload_actions.contains(&(GUEST, WorkloadAction::Kill)));
-        assert_eq!(bench.last_heartbeat().is_running(GUEST), is_running);
-        assert_eq!(bench.last_heartbeat().busy_workloads.contains(GUEST), is_running);
+        assert!(!bench.workload_actions.contains(&(ADDED, WorkloadAction::Kill)), "{parts}");
+        assert_eq!(bench.last_heartbeat().is_running(ADDED), is_running, "{parts}");
+        assert_eq!(bench.last_heartbeat().busy_workloads.contains(ADDED), is_running, "{parts}");
     }
 }
 
 /// After the first poll has found the guest stopped, libvirt itself may have started it.
 #[test]
 fn safe_9_an_added_guest_with_an_autostart_is_killed_if_it_appears_after_the_first_poll() {
-    let mut bench = with_added_guest();
-    report_guest(&mut bench, WorkloadReport::AutostartReason(Some("libvirt starts it".to_owned())));
+    let mut bench = with_added_workload(PLAIN_GUEST);
+    report_added(&mut bench, WorkloadReport::AutostartReason(Some("libvirt starts it".to_owned())));
 
-    report_guest(&mut bench, WorkloadReport::StateObserved(WorkloadRunState::Stopped));
-    report_guest(&mut bench, WorkloadReport::StateObserved(WorkloadRunState::Running));
+    report_added(&mut bench, WorkloadReport::StateObserved(WorkloadRunState::Stopped));
+    report_added(&mut bench, WorkloadReport::StateObserved(WorkloadRunState::Running));
 
-    assert_eq!(bench.workload_actions.last(), Some(&(GUEST, WorkloadAction::Kill)));
+    assert_eq!(bench.workload_actions.last(), Some(&(ADDED, WorkloadAction::Kill)));
 }
 
-const GUEST: WorkloadId = WorkloadId(1);
+const ADDED: WorkloadId = WorkloadId(1);
 
-/// Returns a member that has just loaded a configuration with a new guest, and has not polled it yet.
-fn with_added_guest() -> Bench {
-    let guest =
-        "[[workload]]\nid = 1\nname = \"vm\"\nhosts = [\"a\", \"b\"]\nlibvirt = { domain = \"vm\" }\n";
+const SERVICE: &str = r#"systemd = "added.service""#;
+const PLAIN_GUEST: &str = r#"libvirt = { domain = "vm" }"#;
+const GUEST_WITH_XML: &str = r#"libvirt = { domain = "vm", xml = "/etc/palisade/vm.xml" }"#;
+const GUEST_WITH_MOUNT: &str = r#"parts = [
+    { ocf = "heartbeat:Filesystem", options = { directory = "/srv/vm" } },
+    { libvirt = { domain = "vm" } },
+]"#;
+
+/// Returns a member that has just loaded a configuration with a new workload, and has not polled it yet.
+fn with_added_workload(parts: &str) -> Bench {
+    let workload = format!("[[workload]]\nid = 1\nname = \"vm\"\nhosts = [\"a\", \"b\"]\n{parts}\n");
     let mut bench = Bench::new(3, "", &peers());
     bench.run_with_peers(2_500, &peers());
     bench.report(WorkloadReport::Started);
-    bench.cluster = parse_cluster(&(config_text(3, "", &[0]) + guest));
+    bench.cluster = parse_cluster(&(config_text(3, "", &[0]) + &workload));
     bench.engine.handle_reload(bench.cluster.clone(), Time(bench.now)).unwrap();
     bench.process_actions();
     bench
 }
 
-fn report_guest(bench: &mut Bench, report: WorkloadReport) {
-    bench.engine.handle_workload_report(GUEST, report, Time(bench.now));
+/// Starts another agent process from the state that `bench` has saved. That process has not polled anything.
+fn restarted(bench: &Bench) -> Bench {
+    let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
+    Bench::start_unpolled(bench.cluster.clone(), saved, bench.now + 50)
+}
+
+fn report_added(bench: &mut Bench, report: WorkloadReport) {
+    bench.engine.handle_workload_report(ADDED, report, Time(bench.now));
     bench.process_actions();
 }
 

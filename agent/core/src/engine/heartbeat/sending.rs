@@ -250,7 +250,7 @@ impl Engine {
         let claims = if mutant::is_active(Mutant::SkipSavingClaims) {
             Vec::new()
         } else {
-            self.workloads.local_phases().keys().copied().filter(|id| !self.is_adoptable_guest(*id)).collect()
+            self.workloads.local_phases().keys().copied().collect()
         };
 
         let saved = PersistedState {
@@ -307,6 +307,7 @@ impl Engine {
             previous_hosts: self.workloads.previous_hosts().clone(),
             migrations: self.migrations_to_save(),
             unconfirmed_orders: self.operator_state.unconfirmed_orders().clone(),
+            polled_workloads: Some(self.polled_workloads()),
         };
         if saved != self.heartbeat_sender.saved_state {
             self.heartbeat_sender.saved_state = saved.clone();

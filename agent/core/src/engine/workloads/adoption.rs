@@ -5,14 +5,14 @@
 //! the workload as busy in its heartbeats, so that no other host starts it once it is managed again (SAFE-1).
 //!
 //! The workload may become managed again before any host has noticed that it is running. Therefore, each of
-//! its hosts polls it at that moment, and reports it as busy until the result arrives. A guest that is added
-//! to the configuration while it runs in libvirt is adopted in the same way.
+//! its hosts polls it at that moment, and reports it as busy until the result arrives. The same applies to a
+//! workload that is added to the configuration, but such a workload is adopted only if it has a guest.
 //!
 //! A host that is still joining the cluster can adopt a workload too, but the members cannot fence that host.
 //! So it keeps the workload only while the workload is unmanaged and a member is reachable. A workload that
 //! is found by the very first poll of a joining host is never adopted (SAFE-9).
 
-use palisade_config::Workload;
+use palisade_config::{Cluster, Workload};
 use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, Heartbeat, WorkloadId, WorkloadSet};
@@ -31,26 +31,42 @@ const KILL_TIME: Duration = Duration::secs(5);
 pub(super) struct Adoptions {
     /// The workloads that were unmanaged when the engine processed its previous input.
     unmanaged: WorkloadSet,
-    /// The workloads that this host has adopted, or is polling because they have just become managed. A
+    /// The workloads that this host has adopted, or is polling because they have become managed again. A
     /// workload stays in this set until the host is no longer busy with it.
     workloads: WorkloadSet,
+    /// The workloads that were added to the configuration, and that no poll has found running or stopped yet.
+    added: WorkloadSet,
 }
 
 impl Adoptions {
-    pub(super) fn restore(saved: &PersistedState) -> Self {
+    pub(super) fn restore(cluster: &Cluster, saved: &PersistedState) -> Self {
         let unmanaged: WorkloadSet = saved.admin_state.unmanaged_until.keys().copied().collect();
         let is_adopted = |id: &WorkloadId| unmanaged.contains(*id) && !saved.unconfirmed_starts.contains(id);
         let workloads = saved.claims.iter().copied().filter(is_adopted).collect();
-        Self { unmanaged, workloads }
+
+        // A joining host polls all workloads anyway, and kills those that it finds (SAFE-9).
+        let added = match &saved.polled_workloads {
+            Some(polled) if saved.admitted => cluster
+                .workloads
+                .iter()
+                .map(|workload| workload.id)
+                .filter(|id| !polled.contains(id))
+                .collect(),
+            _ => WorkloadSet::EMPTY,
+        };
+        Self { unmanaged, workloads, added }
     }
 
     pub(super) fn contains(&self, id: WorkloadId) -> bool {
         self.workloads.contains(id)
     }
 
-    /// Allows the adoption of a workload that has just become managed, until a poll finds it stopped.
-    pub(super) fn allow(&mut self, id: WorkloadId) {
-        self.workloads.insert(id);
+    pub(super) fn is_newly_added(&self, id: WorkloadId) -> bool {
+        self.added.contains(id)
+    }
+
+    pub(super) fn note_added(&mut self, id: WorkloadId) {
+        self.added.insert(id);
     }
 }
 
@@ -59,8 +75,10 @@ impl Engine {
     /// the workload was adopted.
     pub(super) fn adopt_if_started_manually(&mut self, id: WorkloadId, observed: &WorkloadRunState) -> bool {
         let is_found_running = match observed {
-            // A partly running workload counts, because an operator may start a service without its address.
-            WorkloadRunState::Running | WorkloadRunState::Paused | WorkloadRunState::PartlyRunning(_) => true,
+            WorkloadRunState::Running | WorkloadRunState::Paused => true,
+            // An operator may start an unmanaged service without its address. But a part of a new workload,
+            // such as a mount, may exist on all hosts, so it does not show where the workload runs.
+            WorkloadRunState::PartlyRunning(_) => !self.workloads.adoptions.is_newly_added(id),
             WorkloadRunState::Stopped | WorkloadRunState::Unknown(_) => false,
         };
         if !is_found_running
@@ -82,19 +100,19 @@ impl Engine {
         true
     }
 
-    /// Whether the workload is a guest that has just become managed, and that has not been polled since.
-    pub(in crate::engine) fn is_adoptable_guest(&self, id: WorkloadId) -> bool {
-        self.workloads.phase(id) == Some(WorkloadPhase::NotCheckedYet)
-            && self.workloads.adoptions.contains(id)
-            && self.cluster.workload(id).is_some_and(Workload::is_plain_libvirt_guest)
-    }
-
-    /// Keeps waiting for the first poll of a guest that the previous agent process was about to adopt.
-    pub(super) fn resume_adoption(&mut self, id: WorkloadId) {
-        if self.cluster.workload(id).is_some_and(Workload::is_plain_libvirt_guest) {
-            self.workloads.local_phases.entry(id).or_insert(WorkloadPhase::NotCheckedYet);
-            self.workloads.adoptions.allow(id);
-        }
+    /// Returns the workloads that this host has polled since they became managed, for the state file.
+    pub(in crate::engine) fn polled_workloads(&self) -> Vec<WorkloadId> {
+        let adoptions = &self.workloads.adoptions;
+        let awaits_first_poll = |id: WorkloadId| {
+            self.workloads.phase(id) == Some(WorkloadPhase::NotCheckedYet)
+                && (adoptions.contains(id) || adoptions.is_newly_added(id))
+        };
+        self.cluster
+            .workloads
+            .iter()
+            .map(|workload| workload.id)
+            .filter(|id| !awaits_first_poll(*id))
+            .collect()
     }
 
     fn may_adopt(&self, id: WorkloadId) -> bool {
@@ -116,9 +134,13 @@ impl Engine {
                 && (!is_busy_elsewhere || mutant::is_active(Mutant::AdoptWorkloadClaimedElsewhere));
         }
 
+        let adoptions = &self.workloads.adoptions;
+        let is_added_guest =
+            adoptions.is_newly_added(id) && self.cluster.workload(id).is_some_and(Workload::has_guest);
+        let is_newly_managed =
+            self.workloads.phase(id).is_some() && (adoptions.contains(id) || is_added_guest);
         // When a workload becomes managed, all of its hosts are busy while they poll it. So only a host that
         // actually runs the workload prevents the adoption.
-        let is_newly_managed = self.workloads.phase(id).is_some() && self.workloads.adoptions.contains(id);
         is_newly_managed && self.is_admitted() && !self.runs_on_another_host(id)
     }
 
@@ -168,6 +190,11 @@ impl Engine {
         let adopted = self.workloads.adoptions.workloads;
         self.workloads.adoptions.workloads =
             adopted.iter().filter(|id| self.workloads.local_phases.contains_key(id)).collect();
+        let added = self.workloads.adoptions.added;
+        self.workloads.adoptions.added = added
+            .iter()
+            .filter(|id| self.workloads.phase(*id) == Some(WorkloadPhase::NotCheckedYet))
+            .collect();
 
         let unmanaged = self.unmanaged_workloads();
         let unmanaged_before = std::mem::replace(&mut self.workloads.adoptions.unmanaged, unmanaged);
@@ -191,7 +218,7 @@ impl Engine {
             return;
         }
         if !mutant::is_active(Mutant::SkipWorkloadCheckWhenManagedAgain) {
-            self.workloads.adoptions.allow(id);
+            self.workloads.adoptions.workloads.insert(id);
             self.check_for_workload(id);
         }
     }

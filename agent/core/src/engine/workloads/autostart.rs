@@ -2,7 +2,7 @@
 //!
 //! If such a workload ran here and the host crashed, another host would take the workload over, and the next
 //! boot would start it a second time. So this host refuses the workload, and kills it if it finds it running.
-//! The host stays a member, and runs all other workloads.
+//! The exceptions are in the module `adoption`. The host stays a member, and runs all other workloads.
 //!
 //! The alarm `HostNotArmed` is the only record of this condition. The `forecast` module also reads that
 //! alarm, in order to warn operators before they reboot the host.

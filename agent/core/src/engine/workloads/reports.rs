@@ -241,7 +241,7 @@ impl Engine {
             return;
         }
         self.update_unknown_state_alarm(id, &observed);
-        if self.adopt_if_started_manually(id, &observed) {
+        if self.adopt_if_started_manually(id, &observed) || self.take_over_after_restart(id, &observed) {
             return;
         }
 
@@ -278,6 +278,29 @@ impl Engine {
         }
     }
 
+    /// Takes over a workload that a member finds running just after its agent has restarted. Returns whether
+    /// it did. SAFE-9: this excludes a workload that the host may have started by itself.
+    fn take_over_after_restart(&mut self, id: WorkloadId, observed: &WorkloadRunState) -> bool {
+        let is_running = matches!(observed, WorkloadRunState::Running | WorkloadRunState::Paused);
+        let is_unclaimed = match self.workloads.phase(id) {
+            Some(phase) => {
+                phase == WorkloadPhase::NotCheckedYet && self.workloads.adoptions.is_newly_added(id)
+            }
+            None => true,
+        };
+        let has_agent_just_started = self.now < self.started_at.after(self.timing().suspect_after);
+        let may_take_over = self.is_admitted() && has_agent_just_started && !self.may_start_by_itself(id);
+        if !is_running || !is_unclaimed || !may_take_over {
+            return false;
+        }
+
+        self.workloads.local_phases.insert(id, WorkloadPhase::Running);
+        self.has_unsent_changes = true;
+        let reason = WorkloadChangeReason::AlreadyRunning;
+        self.record_workload_state(id, WorkloadState::Running, reason.to_string(), Some(reason));
+        true
+    }
+
     /// Handles the poll of a workload that this host believes to be stopped.
     fn apply_poll_of_unclaimed(&mut self, id: WorkloadId, observed: &WorkloadRunState) {
         // SAFE-9: a joining host has to kill every workload that may be running before it sends its first
@@ -291,17 +314,7 @@ impl Engine {
             return;
         }
 
-        // A member whose agent has just restarted takes over what it finds running. SAFE-9: this excludes a
-        // workload that the host may have started by itself.
-        let has_agent_just_started = self.now < self.started_at.after(self.timing().suspect_after);
-        let may_take_over = self.is_admitted() && has_agent_just_started && !self.may_start_by_itself(id);
         match observed {
-            WorkloadRunState::Running | WorkloadRunState::Paused if may_take_over => {
-                self.workloads.local_phases.insert(id, WorkloadPhase::Running);
-                self.has_unsent_changes = true;
-                let reason = WorkloadChangeReason::AlreadyRunning;
-                self.record_workload_state(id, WorkloadState::Running, reason.to_string(), Some(reason));
-            }
             WorkloadRunState::Running | WorkloadRunState::Paused | WorkloadRunState::PartlyRunning(_) => {
                 self.kill_stray_workload(id);
             }
