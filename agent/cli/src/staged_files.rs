@@ -35,7 +35,7 @@ pub(crate) struct StagingResult {
     pub(crate) kept_files: Vec<String>,
     #[serde(rename = "losses")]
     pub(crate) protection_losses: ProtectionLosses,
-    /// The workloads that are running on the host although its agent is not.
+    /// The workloads that are running on the host although its agent is stopped, or is not a member.
     #[serde(rename = "running")]
     pub(crate) running_without_agent: Vec<String>,
 }

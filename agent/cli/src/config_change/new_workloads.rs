@@ -5,19 +5,39 @@ use palisade_config::{Cluster, Workload};
 
 use super::push::StagingReports;
 use crate::command::CommandError;
+use crate::config_files::CONFIG_PATH;
+use crate::host_facts::{HostFacts, gather};
 use crate::hosts::HostConnections;
 use crate::remote_tasks;
 
-/// Fails if a workload that is being added runs on a host whose agent is stopped.
+/// Returns the workloads of `cluster` that are new to the running agents. None is new if no agent runs.
+fn added_workloads<'a>(host_facts: &[HostFacts], cluster: &'a Cluster) -> Vec<&'a Workload> {
+    // This host's file already has the change, so only its agent knows the previous configuration. That agent
+    // may be stopped, or may have missed a push, so the files of the other hosts count too.
+    let with_agent = || host_facts.iter().filter(|host| host.is_agent_running);
+    let files =
+        with_agent().filter_map(|host| Cluster::parse(host.configuration.as_ref()?, CONFIG_PATH).ok());
+    let active = with_agent().next().and_then(|_| active_config());
+    let in_use: Vec<Cluster> = files.chain(active.map(|active| Cluster::clone(active.cluster()))).collect();
+
+    let is_added = |workload: &&Workload| in_use.iter().any(|old| old.workload(workload.id).is_none());
+    cluster.workloads.iter().filter(is_added).collect()
+}
+
+/// Fails if a workload that is being added runs on a host whose agent is stopped, or is not a member.
 ///
 /// SAFE-1: that host cannot report the workload as busy, so the agents of the other hosts would start it a
 /// second time.
-pub(super) fn reject_if_running_without_agent(reports: &StagingReports) -> Result<(), CommandError> {
-    let Some(active) = active_config() else { return Ok(()) };
-    let is_new = |name: &String| active.cluster().workloads.iter().all(|workload| workload.name != *name);
-    match reports.running_without_agent.iter().find(|(_, workload)| is_new(workload)) {
+pub(super) fn reject_if_running_without_agent(
+    host_facts: &[HostFacts],
+    cluster: &Cluster,
+    reports: &StagingReports,
+) -> Result<(), CommandError> {
+    let added = added_workloads(host_facts, cluster);
+    let is_added = |name: &String| added.iter().any(|workload| workload.name == *name);
+    match reports.running_without_agent.iter().find(|(_, workload)| is_added(workload)) {
         Some((host, workload)) => Err(CommandError::failed(format!(
-            "{workload} runs on {host}, but the agent of {host} is stopped, so another host would start {workload} a second time. First start that agent, or stop {workload} there"
+            "{workload} runs on {host}, which is not a member of the cluster now, so another host could start {workload} a second time. Run this command again when `palisade status` shows {host} as a member, or stop {workload} there first"
         ))),
         None => Ok(()),
     }
@@ -29,11 +49,8 @@ pub(super) fn reject_guests_on_unlisted_hosts(
     hosts: &HostConnections,
     cluster: &Cluster,
 ) -> Result<(), CommandError> {
-    let Some(active) = active_config() else { return Ok(()) };
-    let is_new_guest = |workload: &&Workload| {
-        workload.is_plain_libvirt_guest() && active.cluster().workload(workload.id).is_none()
-    };
-    let new_guests: Vec<&Workload> = cluster.workloads.iter().filter(is_new_guest).collect();
+    let mut new_guests = added_workloads(&gather(hosts, [])?, cluster);
+    new_guests.retain(|workload| workload.has_guest());
     if new_guests.is_empty() {
         return Ok(());
     }

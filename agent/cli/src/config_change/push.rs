@@ -30,7 +30,7 @@ pub(crate) struct StagingReports {
     /// A description of each safeguard, such as failover or fencing, that the new configuration would
     /// disable.
     pub(crate) protection_losses: Vec<String>,
-    /// Pairs of host and workload, for workloads that are running on a host without a running agent.
+    /// Pairs of host and workload, for workloads that are running on a host whose agent is not a member.
     pub(crate) running_without_agent: Vec<(String, String)>,
 }
 
@@ -95,9 +95,7 @@ pub(crate) fn push_with_files(
         reason,
         &hosts_with_local_edits(hosts.all(), &host_facts, active_config().as_ref().map(ConfigWithText::text)),
         &|reports| {
-            if host_facts.iter().any(|host| host.is_agent_running) {
-                new_workloads::reject_if_running_without_agent(reports)?;
-            }
+            new_workloads::reject_if_running_without_agent(&host_facts, cluster, reports)?;
             confirm(reports).and_then(|()| hosts.lock_config())
         },
     );

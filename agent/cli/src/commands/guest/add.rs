@@ -28,7 +28,7 @@ use palisade_config::ConfigWithText;
 use palisade_core::guest::GuestStateLocation;
 use palisade_guests::adoption::{AdoptionCandidate, HostFitness};
 use palisade_os::wait;
-use plan::{GuestAddPlan, Objection, SelectedGuest, SurveyedGuest};
+use plan::{GuestAddPlan, Objection, SurveyedGuest};
 
 use crate::command::{CommandError, CommandResult, WaitNotice, print};
 use crate::config_change::{load_config_to_push, push_without_asking};
@@ -117,9 +117,10 @@ pub(crate) fn run(options: &Options) -> CommandResult {
 
     // A host that is down may have an older release, which would reject newer settings.
     let all_hosts_upgraded = hosts.absent_hosts().is_empty() && all_members_run_this_version(&status);
-    let mut plan = GuestAddPlan::new(config, all_hosts_upgraded);
+    let members = status.hosts.iter().filter(|host| host.state == HostState::Member);
+    let members = members.map(|host| host.name.clone()).collect();
+    let mut plan = GuestAddPlan::new(config, members, all_hosts_upgraded);
     let selected = plan.select_guests(&guests_by_host, options)?;
-    require_hosts_are_members(&selected, &status)?;
     if options.copy {
         return replication::add(&hosts, &plan, &selected, options);
     }
@@ -309,19 +310,6 @@ fn compare_processors(
         target_host: target.name.clone(),
         incompatibilities: hosts.ask(source, &remote_tasks::compare_processors(guests, &target.name))?,
     })
-}
-
-/// Fails if a guest runs on a host that is not a member. SAFE-1: the members would not learn that the guest
-/// runs there, and would start it a second time.
-fn require_hosts_are_members(selected: &[SelectedGuest<'_>], status: &Status) -> Result<(), CommandError> {
-    let is_member = |name: &str| status.host_named(name).is_some_and(|host| host.state == HostState::Member);
-    match selected.iter().find(|selected| !is_member(&selected.host.name)) {
-        Some(SelectedGuest { host, guest }) => Err(CommandError::failed(format!(
-            "VM {} runs on {}, which is not a member of the cluster now, so nothing was changed. Run this command again when `palisade status` shows that host as a member",
-            guest.domain, host.name
-        ))),
-        None => Ok(()),
-    }
 }
 
 /// Adopts the guests of `plan`, tells the other hosts where each guest's state is saved, and pushes

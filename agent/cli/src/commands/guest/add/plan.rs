@@ -180,6 +180,8 @@ pub(super) struct GuestAddPlan<'a> {
     /// The guests that were in cluster.toml before the command.
     configured: Vec<GuestSpec>,
     pub(super) new_config: ConfigWithText,
+    /// The names of the hosts that are members of the cluster now.
+    members: BTreeSet<String>,
     /// Whether all hosts run this release. Older releases support neither the setting `spread` nor aliases.
     all_hosts_upgraded: bool,
     /// The new guests that need an alias, keyed by that alias. The `domain` setting of a guest is normally
@@ -195,11 +197,12 @@ pub(super) struct GuestAddPlan<'a> {
 }
 
 impl<'a> GuestAddPlan<'a> {
-    pub(super) fn new(config: ConfigWithText, all_hosts_upgraded: bool) -> Self {
+    pub(super) fn new(config: ConfigWithText, members: BTreeSet<String>, all_hosts_upgraded: bool) -> Self {
         let configured = configured_guests(config.cluster());
         Self {
             configured,
             new_config: config,
+            members,
             all_hosts_upgraded,
             aliased_guests: BTreeMap::new(),
             diff: String::new(),
@@ -321,6 +324,11 @@ impl<'a> GuestAddPlan<'a> {
             [] => Selection::Reject(
                 "it is not running. Start it on the host that has its newest definition".to_owned(),
             ),
+            // SAFE-1: the members would not learn that the guest runs there, and would start it a second time.
+            [(host, _)] if !self.members.contains(&host.name) => Selection::Reject(format!(
+                "it runs on {}, which is not a member of the cluster now. Run this command again when `palisade status` shows that host as a member",
+                host.name
+            )),
             [(host, guest)] => match definitions.iter().find(|(_, other)| other.uuid != guest.uuid) {
                 Some((other_host, _)) => Selection::Reject(format!(
                     "{} has a different VM with this name. Rename that one with `virsh domrename`",
