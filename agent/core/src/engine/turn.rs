@@ -91,6 +91,7 @@ impl Engine {
         self.run_arrivals();
         self.resolve_double_runs();
         self.run_outside_workloads();
+        self.run_new_workloads();
         // `run_guests` detects virtual machines that have lost their storage. `run_storage_fences` may then
         // have their host fenced.
         self.run_guests();

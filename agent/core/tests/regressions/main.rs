@@ -49,6 +49,7 @@ mod moves;
 #[cfg(debug_assertions)]
 mod mutants;
 mod neighbours;
+mod new_workloads;
 mod outside_cluster;
 mod owed_power_on;
 mod packets;

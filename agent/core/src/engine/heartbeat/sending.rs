@@ -307,7 +307,7 @@ impl Engine {
             previous_hosts: self.workloads.previous_hosts().clone(),
             migrations: self.migrations_to_save(),
             unconfirmed_orders: self.operator_state.unconfirmed_orders().clone(),
-            polled_workloads: Some(self.polled_workloads()),
+            located_workloads: Some(self.located_workloads()),
         };
         if saved != self.heartbeat_sender.saved_state {
             self.heartbeat_sender.saved_state = saved.clone();

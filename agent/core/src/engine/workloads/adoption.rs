@@ -12,7 +12,7 @@
 //! So it keeps the workload only while the workload is unmanaged and a member is reachable. A workload that
 //! is found by the very first poll of a joining host is never adopted (SAFE-9).
 
-use palisade_config::{Cluster, Workload};
+use palisade_config::Workload;
 use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, Heartbeat, WorkloadId, WorkloadSet};
@@ -34,39 +34,18 @@ pub(super) struct Adoptions {
     /// The workloads that this host has adopted, or is polling because they have become managed again. A
     /// workload stays in this set until the host is no longer busy with it.
     workloads: WorkloadSet,
-    /// The workloads that were added to the configuration, and that no poll has found running or stopped yet.
-    added: WorkloadSet,
 }
 
 impl Adoptions {
-    pub(super) fn restore(cluster: &Cluster, saved: &PersistedState) -> Self {
+    pub(super) fn restore(saved: &PersistedState) -> Self {
         let unmanaged: WorkloadSet = saved.admin_state.unmanaged_until.keys().copied().collect();
         let is_adopted = |id: &WorkloadId| unmanaged.contains(*id) && !saved.unconfirmed_starts.contains(id);
         let workloads = saved.claims.iter().copied().filter(is_adopted).collect();
-
-        // A joining host polls all workloads anyway, and kills those that it finds (SAFE-9).
-        let added = match &saved.polled_workloads {
-            Some(polled) if saved.admitted => cluster
-                .workloads
-                .iter()
-                .map(|workload| workload.id)
-                .filter(|id| !polled.contains(id))
-                .collect(),
-            _ => WorkloadSet::EMPTY,
-        };
-        Self { unmanaged, workloads, added }
+        Self { unmanaged, workloads }
     }
 
     pub(super) fn contains(&self, id: WorkloadId) -> bool {
         self.workloads.contains(id)
-    }
-
-    pub(super) fn is_newly_added(&self, id: WorkloadId) -> bool {
-        self.added.contains(id)
-    }
-
-    pub(super) fn note_added(&mut self, id: WorkloadId) {
-        self.added.insert(id);
     }
 }
 
@@ -78,7 +57,7 @@ impl Engine {
             WorkloadRunState::Running | WorkloadRunState::Paused => true,
             // An operator may start an unmanaged service without its address. But a part of a new workload,
             // such as a mount, may exist on all hosts, so it does not show where the workload runs.
-            WorkloadRunState::PartlyRunning(_) => !self.workloads.adoptions.is_newly_added(id),
+            WorkloadRunState::PartlyRunning(_) => !self.is_new_and_unpolled(id),
             WorkloadRunState::Stopped | WorkloadRunState::Unknown(_) => false,
         };
         if !is_found_running
@@ -100,21 +79,6 @@ impl Engine {
         true
     }
 
-    /// Returns the workloads that this host has polled since they became managed, for the state file.
-    pub(in crate::engine) fn polled_workloads(&self) -> Vec<WorkloadId> {
-        let adoptions = &self.workloads.adoptions;
-        let awaits_first_poll = |id: WorkloadId| {
-            self.workloads.phase(id) == Some(WorkloadPhase::NotCheckedYet)
-                && (adoptions.contains(id) || adoptions.is_newly_added(id))
-        };
-        self.cluster
-            .workloads
-            .iter()
-            .map(|workload| workload.id)
-            .filter(|id| !awaits_first_poll(*id))
-            .collect()
-    }
-
     fn may_adopt(&self, id: WorkloadId) -> bool {
         if self.workloads.is_held_locally(id) || !self.can_keep_adopted(id) {
             return false;
@@ -134,11 +98,10 @@ impl Engine {
                 && (!is_busy_elsewhere || mutant::is_active(Mutant::AdoptWorkloadClaimedElsewhere));
         }
 
-        let adoptions = &self.workloads.adoptions;
         let is_added_guest =
-            adoptions.is_newly_added(id) && self.cluster.workload(id).is_some_and(Workload::has_guest);
+            self.is_new_and_unpolled(id) && self.cluster.workload(id).is_some_and(Workload::has_guest);
         let is_newly_managed =
-            self.workloads.phase(id).is_some() && (adoptions.contains(id) || is_added_guest);
+            self.workloads.phase(id).is_some() && (self.workloads.adoptions.contains(id) || is_added_guest);
         // When a workload becomes managed, all of its hosts are busy while they poll it. So only a host that
         // actually runs the workload prevents the adoption.
         is_newly_managed && self.is_admitted() && !self.runs_on_another_host(id)
@@ -190,11 +153,6 @@ impl Engine {
         let adopted = self.workloads.adoptions.workloads;
         self.workloads.adoptions.workloads =
             adopted.iter().filter(|id| self.workloads.local_phases.contains_key(id)).collect();
-        let added = self.workloads.adoptions.added;
-        self.workloads.adoptions.added = added
-            .iter()
-            .filter(|id| self.workloads.phase(*id) == Some(WorkloadPhase::NotCheckedYet))
-            .collect();
 
         let unmanaged = self.unmanaged_workloads();
         let unmanaged_before = std::mem::replace(&mut self.workloads.adoptions.unmanaged, unmanaged);

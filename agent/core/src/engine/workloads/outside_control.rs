@@ -12,7 +12,7 @@
 
 use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::{Heartbeat, Time, WorkloadId};
+use palisade_proto::{Heartbeat, HostId, Time, WorkloadId};
 
 use super::WorkloadPhase;
 use super::desired_state::DesiredRunState;
@@ -99,12 +99,15 @@ impl Engine {
         }
         for id in heartbeat.busy_workloads.iter() {
             if self.cluster.workload(id).is_some() {
-                self.mark_uncontrolled_workload_stopped(id);
-                self.workloads
-                    .outside_control
-                    .insert(id, OutsideControlReason::RanWhenHostLeft(heartbeat.from.host));
+                self.mark_left_behind(id, heartbeat.from.host);
             }
         }
+    }
+
+    /// Marks a workload as stopped because it may be running on `host`, which is not a member.
+    pub(super) fn mark_left_behind(&mut self, id: WorkloadId, host: HostId) {
+        self.mark_uncontrolled_workload_stopped(id);
+        self.workloads.outside_control.insert(id, OutsideControlReason::RanWhenHostLeft(host));
     }
 
     fn mark_uncontrolled_workload_stopped(&mut self, id: WorkloadId) {

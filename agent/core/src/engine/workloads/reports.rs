@@ -282,12 +282,7 @@ impl Engine {
     /// it did. SAFE-9: this excludes a workload that the host may have started by itself.
     fn take_over_after_restart(&mut self, id: WorkloadId, observed: &WorkloadRunState) -> bool {
         let is_running = matches!(observed, WorkloadRunState::Running | WorkloadRunState::Paused);
-        let is_unclaimed = match self.workloads.phase(id) {
-            Some(phase) => {
-                phase == WorkloadPhase::NotCheckedYet && self.workloads.adoptions.is_newly_added(id)
-            }
-            None => true,
-        };
+        let is_unclaimed = self.workloads.phase(id).is_none() || self.is_new_and_unpolled(id);
         let has_agent_just_started = self.now < self.started_at.after(self.timing().suspect_after);
         let may_take_over = self.is_admitted() && has_agent_just_started && !self.may_start_by_itself(id);
         if !is_running || !is_unclaimed || !may_take_over {

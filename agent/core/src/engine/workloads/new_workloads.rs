@@ -1,0 +1,126 @@
+//! Prevents a second start of a workload that was already running when it was added to the configuration
+//! (SAFE-1).
+//!
+//! A member reports a new workload as busy until it has polled it, and claims wait for the members that do
+//! not know the workload yet. But the workload may also run on a host that is outside the cluster, for
+//! example in maintenance. So the first start also waits until the agent of that host knows the workload. If
+//! that takes too long, the workload is marked as stopped, and an alarm asks an operator to check the host.
+//!
+//! A host without a running agent cannot be asked in this way. `palisade push` checks such a host over SSH.
+
+use std::collections::BTreeMap;
+
+use palisade_config::Cluster;
+use palisade_proto::message::MemberPresence;
+use palisade_proto::wire::KNOWN_WORKLOADS_VERSION;
+use palisade_proto::{Duration, Heartbeat, HostId, Time, WorkloadId};
+use serde::{Deserialize, Serialize};
+
+use super::WorkloadPhase;
+use crate::engine::Engine;
+use crate::persisted::PersistedState;
+
+/// How long the first start of a workload waits for a host outside the cluster to load the configuration.
+const RELOAD_TIMEOUT: Duration = Duration::secs(60);
+
+/// The workloads that were added to the configuration, and that may still be running unnoticed.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct NewWorkloads {
+    added_at: BTreeMap<WorkloadId, Time>,
+}
+
+impl NewWorkloads {
+    pub(super) fn restore(cluster: &Cluster, saved: &PersistedState, now: Time) -> Self {
+        // A joining host polls all workloads anyway, and kills those that it finds (SAFE-9).
+        let Some(located) = saved.located_workloads.as_ref().filter(|_| saved.admitted) else {
+            return Self::default();
+        };
+        let ids = cluster.workloads.iter().map(|workload| workload.id);
+        Self { added_at: ids.filter(|id| !located.contains(id)).map(|id| (id, now)).collect() }
+    }
+
+    pub(super) fn insert(&mut self, id: WorkloadId, now: Time) {
+        self.added_at.insert(id, now);
+    }
+
+    pub(super) fn contains(&self, id: WorkloadId) -> bool {
+        self.added_at.contains_key(&id)
+    }
+}
+
+impl Engine {
+    /// Whether the workload is new, and no poll has found it running or stopped here yet.
+    pub(super) fn is_new_and_unpolled(&self, id: WorkloadId) -> bool {
+        self.workloads.new_workloads.contains(id)
+            && self.workloads.phase(id) == Some(WorkloadPhase::NotCheckedYet)
+    }
+
+    /// Returns the workloads that cannot be running unnoticed, for the state file.
+    pub(in crate::engine) fn located_workloads(&self) -> Vec<WorkloadId> {
+        let is_located = |id: &WorkloadId| match self.workloads.phase(*id) {
+            Some(phase) if phase.is_active() => true,
+            // The workload has just become managed again, which is handled like an addition.
+            Some(WorkloadPhase::NotCheckedYet) if self.workloads.is_being_adopted(*id) => false,
+            _ => !self.workloads.new_workloads.contains(*id),
+        };
+        self.cluster.workloads.iter().map(|workload| workload.id).filter(is_located).collect()
+    }
+
+    /// Stops treating a workload as new once it is clear whether it runs.
+    pub(in crate::engine) fn run_new_workloads(&mut self) {
+        let ids: Vec<WorkloadId> = self.workloads.new_workloads.added_at.keys().copied().collect();
+        for id in ids {
+            if self.cluster.workload(id).is_none() || self.is_new_workload_located(id) {
+                self.workloads.new_workloads.added_at.remove(&id);
+            }
+        }
+    }
+
+    fn is_new_workload_located(&self, id: WorkloadId) -> bool {
+        let is_known_to_all_hosts = self.is_quorate(self.now)
+            && self.living_members_share_configuration()
+            && self.non_member_unaware_of(id).is_none();
+        match self.workloads.phase(id) {
+            Some(WorkloadPhase::NotCheckedYet) => false,
+            Some(phase) if phase.is_active() => true,
+            _ => {
+                is_known_to_all_hosts
+                    || self.living_member_running(id).is_some()
+                    || self.workloads.is_marked_stopped(id)
+            }
+        }
+    }
+
+    /// Returns whether a start that all members have cleared must not happen, because the workload is new and
+    /// may be running on a host outside the cluster. Marks the workload as stopped once the wait is over.
+    pub(super) fn hold_back_first_start(&mut self, id: WorkloadId) -> bool {
+        let Some(&added_at) = self.workloads.new_workloads.added_at.get(&id) else { return false };
+        let Some(host) = self.non_member_unaware_of(id) else { return false };
+        if self.now >= added_at.after(RELOAD_TIMEOUT) {
+            self.mark_left_behind(id, host);
+        }
+        true
+    }
+
+    /// Returns one of the new workload's hosts that is not a member, and whose agent does not know the
+    /// workload. A host counts if its agent is running, or was still running when the workload was added.
+    fn non_member_unaware_of(&self, id: WorkloadId) -> Option<HostId> {
+        let added_at = *self.workloads.new_workloads.added_at.get(&id)?;
+        self.cluster.workload(id)?.hosts.iter().copied().find(|host| {
+            self.last_accepted(*host).is_some_and(|last| {
+                matches!(last.heartbeat.presence, MemberPresence::Joining | MemberPresence::Left)
+                    && (last.received_at >= added_at || self.current_heartbeat(*host).is_some())
+                    && self.is_sender_unaware_of(&last.heartbeat, id)
+            })
+        })
+    }
+
+    /// Whether the sender's configuration lacks the workload, so that it would not notice that the workload
+    /// runs there. Older agents do not report which workloads they know, so the result is `false` while one
+    /// is present.
+    pub(super) fn is_sender_unaware_of(&self, heartbeat: &Heartbeat, id: WorkloadId) -> bool {
+        heartbeat.config_digest != self.config_digest
+            && !heartbeat.known_workloads.contains(id)
+            && !self.hears_older_agent(KNOWN_WORKLOADS_VERSION)
+    }
+}
