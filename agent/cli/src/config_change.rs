@@ -11,7 +11,7 @@
 
 mod base;
 mod lock;
-mod new_workloads;
+pub(crate) mod new_workloads;
 pub(crate) mod outdated_hosts;
 mod push;
 

@@ -102,6 +102,12 @@ pub(crate) fn running_parts(cluster: &Cluster) -> Result<Vec<(&Workload, HandOve
     Ok(running)
 }
 
+/// Returns the names of the workloads that have a part running on this host.
+pub(crate) fn running_workloads(cluster: &Cluster) -> Result<Vec<String>, String> {
+    let cluster = without_other_site_parts(cluster);
+    Ok(running_parts(&cluster)?.iter().map(|(workload, _)| workload.name.clone()).collect())
+}
+
 /// Whether a part is running on this host. A part whose status program is not installed counts as stopped.
 pub(crate) fn is_part_running(part: &HandOverInstructions) -> Result<bool, String> {
     let HandOverInstructions { description, status_command, running_output, running_file, .. } = part;

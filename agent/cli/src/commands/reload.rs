@@ -11,7 +11,8 @@ use palisade_client::AGENT_SOCKET;
 use crate::agent_socket::reload;
 use crate::changed_parts::RunningWorkloads;
 use crate::command::{CommandResult, print};
-use crate::config_files::CONFIG_PATH;
+use crate::config_change::new_workloads;
+use crate::config_files::{CONFIG_PATH, load_config_without_fallback};
 use crate::hosts::root_keys;
 use crate::{protection_losses, terminal};
 
@@ -29,6 +30,10 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
+    // If the file is not valid, the agent reports the error below.
+    if let Ok(cluster) = load_config_without_fallback(Path::new(CONFIG_PATH)) {
+        new_workloads::reject_reload_on_non_member(&cluster)?;
+    }
     terminal::confirm_losses(&protection_losses::for_config_file(Path::new(CONFIG_PATH)), options.yes)?;
     let running = RunningWorkloads::on_this_host();
     let message = reload(Path::new(AGENT_SOCKET), None)?;

@@ -18,9 +18,9 @@ use palisade_os::systemd::unit_property;
 use serde::Serialize;
 use zeroize::Zeroizing;
 
-use crate::agent_socket::{self, reload};
+use crate::agent_socket::reload;
 use crate::command::{CommandError, CommandResult, io_error, print};
-use crate::config_change::{is_locked_locally, outdated_hosts};
+use crate::config_change::{is_locked_locally, new_workloads, outdated_hosts};
 use crate::config_files::{CONFIG_PATH, load_config};
 use crate::file_bundle::{self, BundledFile};
 use crate::host_facts::{BmcFacts, HostFacts};
@@ -202,7 +202,9 @@ fn stage_received_files() -> Result<StagingResult, CommandError> {
     let text = files.last().map(|config| String::from_utf8_lossy(config.content)).unwrap_or_default();
     let text = text.trim_start_matches(BYTE_ORDER_MARK);
     let protection_losses = protection_losses::for_config_text(text, staged_path);
-    let running_without_agent = workloads_unknown_to_members(&parse_cluster(text)?)?;
+    let cluster = parse_cluster(text)?;
+    let mut running_without_agent = workloads_running_without_agent(&cluster)?;
+    running_without_agent.extend(new_workloads::running_on_this_non_member(&cluster)?);
     Ok(StagingResult { kept_files, protection_losses, running_without_agent })
 }
 
@@ -322,26 +324,7 @@ fn workloads_running_without_agent(cluster: &Cluster) -> Result<Vec<String>, Com
     if is_agent_running() {
         return Ok(Vec::new());
     }
-    running_workloads(cluster)
-}
-
-/// Returns the names of the workloads that run on this host, but that no agent here would report to the
-/// members. An agent that is not a member itself cannot take over a workload that is new to it.
-fn workloads_unknown_to_members(cluster: &Cluster) -> Result<Vec<String>, CommandError> {
-    match agent_socket::status(Path::new(AGENT_SOCKET)) {
-        Ok(status) if !status.admitted => {
-            let mut added = cluster.clone();
-            added.workloads.retain(|workload| status.workloads.iter().all(|known| known.id != workload.id.0));
-            running_workloads(&added)
-        }
-        _ => workloads_running_without_agent(cluster),
-    }
-}
-
-fn running_workloads(cluster: &Cluster) -> Result<Vec<String>, CommandError> {
-    let cluster = this_host::without_other_site_parts(cluster);
-    let running = this_host::running_parts(&cluster)?;
-    Ok(running.iter().map(|(workload, _)| workload.name.clone()).collect())
+    Ok(this_host::running_workloads(cluster)?)
 }
 
 #[cfg(test)]

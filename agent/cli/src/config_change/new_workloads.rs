@@ -1,6 +1,10 @@
-//! Rejects a push that adds a workload which already runs where the cluster could not take it over.
+//! Rejects a push or a reload that adds a workload which already runs where the cluster could not take it
+//! over.
+
+use std::path::Path;
 
 use palisade_agent::run::active_config;
+use palisade_client::{AGENT_SOCKET, is_agent_absent};
 use palisade_config::{Cluster, Workload};
 
 use super::push::StagingReports;
@@ -8,20 +12,52 @@ use crate::command::CommandError;
 use crate::config_files::CONFIG_PATH;
 use crate::host_facts::{HostFacts, gather};
 use crate::hosts::HostConnections;
-use crate::remote_tasks;
+use crate::{agent_socket, remote_tasks, this_host};
 
-/// Returns the workloads of `cluster` that are new to the running agents. None is new if no agent runs.
+/// Returns the configuration that the running agents use, or `None` if no agent runs.
+fn config_in_use(host_facts: &[HostFacts]) -> Option<Cluster> {
+    // This host's file already has the change, so only its agent knows the previous configuration.
+    if !is_agent_absent(Path::new(AGENT_SOCKET)) {
+        return active_config().map(|active| Cluster::clone(active.cluster()));
+    }
+    // Some hosts may have missed a push, so the newest file counts.
+    host_facts
+        .iter()
+        .filter(|host| host.is_agent_running)
+        .filter_map(|host| Cluster::parse(host.configuration.as_ref()?, CONFIG_PATH).ok())
+        .max_by_key(|cluster| cluster.revision)
+}
+
+/// Returns the workloads of `cluster` that are new to the running agents.
 fn added_workloads<'a>(host_facts: &[HostFacts], cluster: &'a Cluster) -> Vec<&'a Workload> {
-    // This host's file already has the change, so only its agent knows the previous configuration. That agent
-    // may be stopped, or may have missed a push, so the files of the other hosts count too.
-    let with_agent = || host_facts.iter().filter(|host| host.is_agent_running);
-    let files =
-        with_agent().filter_map(|host| Cluster::parse(host.configuration.as_ref()?, CONFIG_PATH).ok());
-    let active = with_agent().next().and_then(|_| active_config());
-    let in_use: Vec<Cluster> = files.chain(active.map(|active| Cluster::clone(active.cluster()))).collect();
+    let Some(in_use) = config_in_use(host_facts) else { return Vec::new() };
+    cluster.workloads.iter().filter(|workload| in_use.workload(workload.id).is_none()).collect()
+}
 
-    let is_added = |workload: &&Workload| in_use.iter().any(|old| old.workload(workload.id).is_none());
-    cluster.workloads.iter().filter(is_added).collect()
+/// If this host's agent is running but is not a member, returns the names of the workloads of `cluster` that
+/// are new to that agent and are running here.
+pub(crate) fn running_on_this_non_member(cluster: &Cluster) -> Result<Vec<String>, CommandError> {
+    let Ok(status) = agent_socket::status(Path::new(AGENT_SOCKET)) else { return Ok(Vec::new()) };
+    if status.admitted {
+        return Ok(Vec::new());
+    }
+    let mut added = cluster.clone();
+    added.workloads.retain(|workload| status.workloads.iter().all(|known| known.id != workload.id.0));
+    Ok(this_host::running_workloads(&added)?)
+}
+
+/// Fails if a reload would make this host's agent kill a workload that is being added (SAFE-9).
+pub(crate) fn reject_reload_on_non_member(cluster: &Cluster) -> Result<(), CommandError> {
+    match running_on_this_non_member(cluster)?.first() {
+        Some(workload) => Err(non_member_error(workload, "this host")),
+        None => Ok(()),
+    }
+}
+
+fn non_member_error(workload: &str, host: &str) -> CommandError {
+    CommandError::failed(format!(
+        "{workload} runs on {host}, which is not a member of the cluster now, so the cluster cannot take it over. Either stop {workload} first, or remove it from cluster.toml until {host} is a member again. An agent that joins the cluster kills the workloads that it finds running"
+    ))
 }
 
 /// Fails if a workload that is being added runs on a host whose agent is stopped, or is not a member.
@@ -36,9 +72,7 @@ pub(super) fn reject_if_running_without_agent(
     let added = added_workloads(host_facts, cluster);
     let is_added = |name: &String| added.iter().any(|workload| workload.name == *name);
     match reports.running_without_agent.iter().find(|(_, workload)| is_added(workload)) {
-        Some((host, workload)) => Err(CommandError::failed(format!(
-            "{workload} runs on {host}, which is not a member of the cluster now, so another host could start {workload} a second time. Run this command again when `palisade status` shows {host} as a member, or stop {workload} there first"
-        ))),
+        Some((host, workload)) => Err(non_member_error(workload, host)),
         None => Ok(()),
     }
 }
