@@ -292,16 +292,23 @@ fn safe_1_a_new_workload_starts_only_after_a_host_in_maintenance_knows_it() {
 
 #[test]
 fn safe_1_a_new_workload_is_marked_as_stopped_if_a_host_leaves_without_knowing_it() {
-    let mut bench = Bench::new(3, "", &peers());
-    bench.run_with_peers(2_500, &peers());
-    let old_digest = add_stopped_workload(&mut bench);
+    for restarts in [false, true] {
+        let mut bench = Bench::new(3, "", &peers());
+        bench.run_with_peers(2_500, &peers());
+        let old_digest = add_stopped_workload(&mut bench);
+        run_without_c(&mut bench, 200, Some(old_digest));
+        run_without_c(&mut bench, 5_000, None);
+        if restarts {
+            bench = restarted(&bench);
+            report_added(&mut bench, WorkloadReport::StateObserved(WorkloadRunState::Stopped));
+        }
 
-    run_without_c(&mut bench, 200, Some(old_digest));
-    run_without_c(&mut bench, 61_000, None);
+        run_without_c(&mut bench, 61_000, None);
 
-    assert!(!has_started_added(&bench));
-    assert!(bench.last_heartbeat().desired_workloads.stopped.contains(ADDED));
-    assert!(bench.has_alarm("workload vm may still run on c"));
+        assert!(!has_started_added(&bench), "restarts: {restarts}");
+        assert!(bench.last_heartbeat().desired_workloads.stopped.contains(ADDED));
+        assert!(bench.has_alarm("workload vm may still run on c"));
+    }
 }
 
 /// It must remain possible to add a workload while a host is switched off, however recently that happened.

@@ -308,6 +308,7 @@ impl Engine {
             migrations: self.migrations_to_save(),
             unconfirmed_orders: self.operator_state.unconfirmed_orders().clone(),
             located_workloads: Some(self.located_workloads()),
+            unaware_hosts: self.unaware_hosts(),
         };
         if saved != self.heartbeat_sender.saved_state {
             self.heartbeat_sender.saved_state = saved.clone();

@@ -27,6 +27,8 @@ const RELOAD_TIMEOUT: Duration = Duration::secs(60);
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct NewWorkloads {
     added_at: BTreeMap<WorkloadId, Time>,
+    /// The hosts that did not know these workloads when the previous agent process last heard from them.
+    unaware_before_restart: Vec<(WorkloadId, HostId)>,
 }
 
 impl NewWorkloads {
@@ -36,11 +38,15 @@ impl NewWorkloads {
             return Self::default();
         };
         let ids = cluster.workloads.iter().map(|workload| workload.id);
-        Self { added_at: ids.filter(|id| !located.contains(id)).map(|id| (id, now)).collect() }
+        Self {
+            added_at: ids.filter(|id| !located.contains(id)).map(|id| (id, now)).collect(),
+            unaware_before_restart: saved.unaware_hosts.clone(),
+        }
     }
 
     pub(super) fn insert(&mut self, id: WorkloadId, now: Time) {
         self.added_at.insert(id, now);
+        self.unaware_before_restart.retain(|(other, _)| *other != id);
     }
 
     pub(super) fn contains(&self, id: WorkloadId) -> bool {
@@ -102,17 +108,39 @@ impl Engine {
         true
     }
 
-    /// Returns one of the new workload's hosts that is not a member, and whose agent does not know the
-    /// workload. A host counts if its agent is running, or was still running when the workload was added.
+    /// Returns one of the new workload's hosts that does not know the workload, and is not a member.
     fn non_member_unaware_of(&self, id: WorkloadId) -> Option<HostId> {
-        let added_at = *self.workloads.new_workloads.added_at.get(&id)?;
-        self.cluster.workload(id)?.hosts.iter().copied().find(|host| {
-            self.last_accepted(*host).is_some_and(|last| {
-                matches!(last.heartbeat.presence, MemberPresence::Joining | MemberPresence::Left)
-                    && (last.received_at >= added_at || self.current_heartbeat(*host).is_some())
-                    && self.is_sender_unaware_of(&last.heartbeat, id)
+        let is_last_heard_as_member = |host: HostId| {
+            self.last_accepted(host).is_some_and(|last| {
+                matches!(last.heartbeat.presence, MemberPresence::Admitted | MemberPresence::AgentRestarting)
             })
-        })
+        };
+        let hosts = &self.cluster.workload(id)?.hosts;
+        hosts
+            .iter()
+            .copied()
+            .find(|host| self.is_host_unaware_of(*host, id) && !is_last_heard_as_member(*host))
+    }
+
+    /// Returns each new workload with those of its hosts that do not know it, for the state file.
+    pub(in crate::engine) fn unaware_hosts(&self) -> Vec<(WorkloadId, HostId)> {
+        let ids = self.workloads.new_workloads.added_at.keys();
+        ids.filter_map(|id| self.cluster.workload(*id))
+            .flat_map(|workload| workload.hosts.iter().map(|host| (workload.id, *host)))
+            .filter(|(id, host)| self.is_host_unaware_of(*host, *id))
+            .collect()
+    }
+
+    /// Whether the agent of `host` does not know the new workload. The agent counts only if it is running, or
+    /// was still running when the workload was added.
+    fn is_host_unaware_of(&self, host: HostId, id: WorkloadId) -> bool {
+        let new_workloads = &self.workloads.new_workloads;
+        let Some(&added_at) = new_workloads.added_at.get(&id) else { return false };
+        let Some(last) = self.last_accepted(host) else {
+            return new_workloads.unaware_before_restart.contains(&(id, host));
+        };
+        (last.received_at >= added_at || self.current_heartbeat(host).is_some())
+            && self.is_sender_unaware_of(&last.heartbeat, id)
     }
 
     /// Whether the sender's configuration lacks the workload, so that it would not notice that the workload
