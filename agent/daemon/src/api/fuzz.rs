@@ -16,6 +16,7 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 
+use palisade_client::notes::NOTE_BYTES_MAX;
 use palisade_config::OrderKind;
 use palisade_core::status::Status;
 use palisade_journal::fuzz::sample_journal;
@@ -29,8 +30,9 @@ use super::*;
 
 /// The size limit for a response. The longest responses are a status of three hosts, and the metrics.
 const MAX_RESPONSE_BYTES: usize = 32 * 1024;
-/// Enough padding to exceed the limits for the head and the body of a request together.
-const PADDING_BYTES: usize = 16 * 1024;
+/// Enough padding to exceed the limits for the head and the body of a request together. A note is the largest
+/// body.
+const PADDING_BYTES: usize = NOTE_BYTES_MAX + 16 * 1024;
 const EXPECTED_STATUS_CODES: [u16; 10] = [200, 202, 400, 403, 404, 405, 409, 413, 431, 503];
 /// The length of `HTTP/1.1 200`.
 const MIN_STATUS_LINE_BYTES: usize = 12;
@@ -209,7 +211,7 @@ async fn send_request(
             let _ = writer.write_all(request).await;
             let _ = match ending {
                 RequestEnding::Shutdown => writer.shutdown().await,
-                RequestEnding::Padding => writer.write_all(&[b'x'; PADDING_BYTES]).await,
+                RequestEnding::Padding => writer.write_all(&vec![b'x'; PADDING_BYTES]).await,
             };
             writer
         };
