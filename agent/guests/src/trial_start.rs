@@ -57,6 +57,20 @@ impl TrialResult {
         }
     }
 
+    /// Interprets the outcome of `virsh create`. Returns `None` if that says nothing about the definition.
+    fn from_virsh(created: Result<String, VirshError>) -> Option<Self> {
+        // After `virsh` has timed out, a slow libvirt may still be starting or removing that earlier trial.
+        let name_in_use = format!("domain '{DOMAIN_NAME}' is already ");
+        match created {
+            Ok(_) => Some(Self::Passed),
+            Err(VirshError::NoAnswer(_)) => None,
+            Err(VirshError::Refused(errors)) if errors.contains(&name_in_use) => None,
+            Err(VirshError::Refused(errors)) => {
+                Some(Self::Failed(format!("a trial start failed: {}", stable_reason(&errors))))
+            }
+        }
+    }
+
     /// Reads a result file, which contains the message of a failure, and is empty after a success.
     fn read(path: &Path) -> Option<Self> {
         let message = fs::read_to_string(path).ok()?;
@@ -144,13 +158,7 @@ impl TrialStart {
             drop(PrivateFiles.remove(&path));
         }
 
-        let result = match created {
-            Ok(_) => TrialResult::Passed,
-            Err(VirshError::NoAnswer(_)) => return None,
-            Err(VirshError::Refused(errors)) => {
-                TrialResult::Failed(format!("a trial start failed: {}", stable_reason(&errors)))
-            }
-        };
+        let result = TrialResult::from_virsh(created)?;
         result.write(&self.result_file);
         result.write(&self.guest_result_file);
         Some(result)
@@ -186,4 +194,23 @@ fn stable_reason(errors: &str) -> String {
     let is_timestamp = |word: &&str| word.starts_with("20") && word.ends_with('Z') && word.contains('T');
     let reason = errors.split_once("trial.xml; ").map_or(errors, |(_, reason)| reason);
     reason.split(' ').filter(|word| !is_timestamp(word)).collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_collision_with_an_earlier_trial_is_not_a_failure() {
+        let result_of = |errors: &str| TrialResult::from_virsh(Err(VirshError::Refused(errors.to_owned())));
+        for state in ["active", "being started", "being removed"] {
+            let errors =
+                format!("Requested operation is not valid: domain '.palisade-trial' is already {state}");
+            assert_eq!(result_of(&errors), None, "{state}");
+        }
+        assert_eq!(
+            result_of("unsupported machine type"),
+            Some(TrialResult::Failed("a trial start failed: unsupported machine type".to_owned()))
+        );
+    }
 }
