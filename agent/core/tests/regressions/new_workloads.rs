@@ -311,7 +311,7 @@ fn safe_1_a_new_workload_is_marked_as_stopped_if_a_host_leaves_without_knowing_i
     }
 }
 
-/// It must remain possible to add a workload while a host is switched off, however recently that happened.
+/// An operator can add a workload while a host is switched off, however recently that host has left.
 #[test]
 fn a_host_that_left_before_a_workload_was_added_does_not_hold_it_back() {
     let mut bench = with_c_in_maintenance();
