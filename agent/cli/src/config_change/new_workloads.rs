@@ -17,8 +17,10 @@ use crate::{agent_socket, remote_tasks, this_host};
 /// Returns the configuration that the running agents use, or `None` if no agent runs.
 fn config_in_use(host_facts: &[HostFacts]) -> Option<Cluster> {
     // This host's file already has the change, so only its agent knows the previous configuration.
-    if !is_agent_absent(Path::new(AGENT_SOCKET)) {
-        return active_config().map(|active| Cluster::clone(active.cluster()));
+    if !is_agent_absent(Path::new(AGENT_SOCKET))
+        && let Some(active) = active_config()
+    {
+        return Some(Cluster::clone(active.cluster()));
     }
     // Some hosts may have missed a push, so the newest file counts.
     host_facts
@@ -26,12 +28,6 @@ fn config_in_use(host_facts: &[HostFacts]) -> Option<Cluster> {
         .filter(|host| host.is_agent_running)
         .filter_map(|host| Cluster::parse(host.configuration.as_ref()?, CONFIG_PATH).ok())
         .max_by_key(|cluster| cluster.revision)
-}
-
-/// Returns the workloads of `cluster` that are new to the running agents.
-fn added_workloads<'a>(host_facts: &[HostFacts], cluster: &'a Cluster) -> Vec<&'a Workload> {
-    let Some(in_use) = config_in_use(host_facts) else { return Vec::new() };
-    cluster.workloads.iter().filter(|workload| in_use.workload(workload.id).is_none()).collect()
 }
 
 /// If this host's agent is running but is not a member, returns the names of the workloads of `cluster` that
@@ -69,22 +65,24 @@ pub(super) fn reject_if_running_without_agent(
     cluster: &Cluster,
     reports: &StagingReports,
 ) -> Result<(), CommandError> {
-    let added = added_workloads(host_facts, cluster);
-    let is_added = |name: &String| added.iter().any(|workload| workload.name == *name);
+    let Some(in_use) = config_in_use(host_facts) else { return Ok(()) };
+    let is_added =
+        |name: &String| cluster.workloads_added_since(&in_use).any(|workload| workload.name == *name);
     match reports.running_without_agent.iter().find(|(_, workload)| is_added(workload)) {
         Some((host, workload)) => Err(non_member_error(workload, host)),
         None => Ok(()),
     }
 }
 
-/// Fails if a VM that is being added runs only on hosts that are missing from its `hosts`. The agent there
-/// would kill it (SAFE-9).
-pub(super) fn reject_guests_on_unlisted_hosts(
+/// Fails if the agents would stop a running VM that is being added. They kill it if its host is missing from
+/// its `hosts` (SAFE-9), and shut it down if it inherits the id of a stopped workload.
+pub(super) fn reject_stop_of_added_guests(
     hosts: &HostConnections,
     cluster: &Cluster,
 ) -> Result<(), CommandError> {
-    let mut new_guests = added_workloads(&gather(hosts, [])?, cluster);
-    new_guests.retain(|workload| workload.has_guest());
+    let Some(in_use) = config_in_use(&gather(hosts, [])?) else { return Ok(()) };
+    let new_guests: Vec<&Workload> =
+        cluster.workloads_added_since(&in_use).filter(|workload| workload.has_guest()).collect();
     if new_guests.is_empty() {
         return Ok(());
     }
@@ -105,9 +103,14 @@ pub(super) fn reject_guests_on_unlisted_hosts(
             .filter(|(_, name)| workload.guests().any(|guest| guest.domain == *name))
             .map(|(host, _)| *host)
             .collect();
-        if let Some(host) = running_on.first()
-            && !running_on.iter().any(|host| is_listed(host))
-        {
+        let Some(host) = running_on.first() else { continue };
+        if let Some(replaced) = in_use.workload(workload.id) {
+            return Err(CommandError::failed(format!(
+                "VM {} runs on {host}, but has the `id` of the existing workload {}, and would be shut down in its place. Give the VM a workload with an unused `id`",
+                workload.name, replaced.name
+            )));
+        }
+        if !running_on.iter().any(|host| is_listed(host)) {
             return Err(CommandError::failed(format!(
                 "VM {} runs on {host}, which is missing from its `hosts`, so the agent there would kill it. Add {host} to `hosts`, or shut the VM down first",
                 workload.name

@@ -46,7 +46,7 @@ pub(crate) fn push(
     assume_yes: bool,
 ) -> Result<(), CommandError> {
     crate::pacemaker::reject_shared_workloads(hosts, cluster)?;
-    new_workloads::reject_guests_on_unlisted_hosts(hosts, cluster)?;
+    new_workloads::reject_stop_of_added_guests(hosts, cluster)?;
     push_with_files(hosts, cluster, text, &[], reason, &|reports| {
         terminal::confirm_losses(&reports.protection_losses, assume_yes)
     })

@@ -1,6 +1,7 @@
 //! Decides whether a change to a workload's parts can be applied while the workload is running.
 
 use super::Workload;
+use crate::Cluster;
 use crate::part::{Part, PartKind};
 
 impl PartKind {
@@ -56,6 +57,17 @@ impl Workload {
         // that no other replica has newer data.
         let affects_replicated_part = longer.iter().any(|part| part.kind.is_replicated());
         kept > 0 && only_adds_or_removes && !restarts_guest && !affects_replicated_part
+    }
+}
+
+impl Cluster {
+    /// Returns the workloads that `previous` lacks. This includes a workload that keeps its id but gets another
+    /// virtual machine, because that machine may already be running.
+    pub fn workloads_added_since(&self, previous: &Self) -> impl Iterator<Item = &Workload> {
+        self.workloads.iter().filter(|workload| {
+            let Some(old) = previous.workload(workload.id) else { return true };
+            workload.guests().any(|guest| old.guests().all(|old_guest| old_guest.domain != guest.domain))
+        })
     }
 }
 

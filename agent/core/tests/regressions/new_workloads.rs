@@ -9,7 +9,7 @@ use palisade_core::action::{WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::persisted::StateFileContent;
 use palisade_proto::message::MemberPresence;
 use palisade_proto::wire::HEARTBEAT_VERSION;
-use palisade_proto::{Time, WorkloadId};
+use palisade_proto::{Heartbeat, Time, WorkloadId};
 
 use crate::common::{Bench, config_text, parse_cluster, peers};
 
@@ -23,15 +23,20 @@ const GUEST_WITH_MOUNT: &str = r#"parts = [
     { libvirt = { domain = "vm" } },
 ]"#;
 
-/// Returns a member that has just loaded a configuration with a new workload, and has not polled it yet.
-fn with_added_workload(parts: &str) -> Bench {
-    let workload = format!("[[workload]]\nid = 1\nname = \"vm\"\nhosts = [\"a\", \"b\"]\n{parts}\n");
-    let mut bench = Bench::new(3, "", &peers());
-    bench.run_with_peers(2_500, &peers());
-    bench.report(WorkloadReport::Started);
+/// Loads a configuration with the additional workload `ADDED`.
+fn add_workload(bench: &mut Bench, hosts: &str, parts: &str) {
+    let workload = format!("[[workload]]\nid = 1\nname = \"vm\"\nhosts = {hosts}\n{parts}\n");
     bench.cluster = parse_cluster(&(config_text(3, "", &[0]) + &workload));
     bench.engine.handle_reload(bench.cluster.clone(), Time(bench.now)).unwrap();
     bench.process_actions();
+}
+
+/// Returns a member that has just loaded a configuration with a new workload, and has not polled it yet.
+fn with_added_workload(parts: &str) -> Bench {
+    let mut bench = Bench::new(3, "", &peers());
+    bench.run_with_peers(2_500, &peers());
+    bench.report(WorkloadReport::Started);
+    add_workload(&mut bench, r#"["a", "b"]"#, parts);
     bench
 }
 
@@ -229,12 +234,23 @@ fn safe_9_an_added_guest_with_an_autostart_is_killed_if_it_appears_after_the_fir
 /// Lets b send heartbeats as a member. If `digest_of_c` is given, c reports with that configuration that it
 /// has left the cluster.
 fn run_without_c(bench: &mut Bench, ms: u64, digest_of_c: Option<[u8; 8]>) {
+    run_with_state_of_b(bench, ms, digest_of_c, |_| {});
+}
+
+/// Like [`run_without_c`], but applies `state_of_b` to the heartbeats of b.
+fn run_with_state_of_b(
+    bench: &mut Bench,
+    ms: u64,
+    digest_of_c: Option<[u8; 8]>,
+    state_of_b: fn(&mut Heartbeat),
+) {
     let [b, c] = peers();
     for _ in 0..ms / 50 {
         bench.advance(50);
         let mut from_b = bench.heartbeat_from(b, bench.peer_seq(), &[bench.me(), b]);
         from_b.grants = [bench.peer_vote()].into_iter().collect();
         from_b.max_wire_version = HEARTBEAT_VERSION;
+        state_of_b(&mut from_b);
         bench.receive(from_b);
 
         if let Some(digest) = digest_of_c {
@@ -249,10 +265,12 @@ fn run_without_c(bench: &mut Bench, ms: u64, digest_of_c: Option<[u8; 8]>) {
 
 /// Adds a workload that may run on c, and that is stopped on this host. Returns the previous digest.
 fn add_stopped_workload(bench: &mut Bench) -> [u8; 8] {
+    add_stopped_workload_for(bench, r#"["a", "c"]"#)
+}
+
+fn add_stopped_workload_for(bench: &mut Bench, hosts: &str) -> [u8; 8] {
     let old_digest = bench.cluster.digest();
-    let workload = format!("[[workload]]\nid = 1\nname = \"vm\"\nhosts = [\"a\", \"c\"]\n{PLAIN_GUEST}\n");
-    bench.cluster = parse_cluster(&(config_text(3, "", &[0]) + &workload));
-    bench.engine.handle_reload(bench.cluster.clone(), Time(bench.now)).unwrap();
+    add_workload(bench, hosts, PLAIN_GUEST);
     report_added(bench, WorkloadReport::StateObserved(WorkloadRunState::Stopped));
     old_digest
 }
@@ -321,4 +339,58 @@ fn a_host_that_left_before_a_workload_was_added_does_not_hold_it_back() {
     run_without_c(&mut bench, 3_000, None);
 
     assert!(has_started_added(&bench));
+}
+
+/// The member that would start the workload may reload later, and then never hear from the host that left.
+#[test]
+fn safe_1_a_member_that_saw_a_host_leave_without_knowing_a_new_workload_reports_it_as_busy() {
+    let mut bench = Bench::new(3, "", &peers());
+    bench.run_with_peers(2_500, &peers());
+    let old_digest = add_stopped_workload_for(&mut bench, r#"["b", "c"]"#);
+    run_without_c(&mut bench, 200, Some(old_digest));
+
+    run_without_c(&mut bench, 5_000, None);
+    assert!(bench.last_heartbeat().busy_workloads.contains(ADDED));
+
+    run_without_c(&mut bench, 60_000, None);
+    assert!(bench.last_heartbeat().desired_workloads.stopped.contains(ADDED));
+    assert!(!bench.last_heartbeat().busy_workloads.contains(ADDED));
+    assert!(bench.has_alarm("workload vm may still run on c"));
+}
+
+/// If the workload runs on a member, marking it as stopped would shut it down.
+#[test]
+fn a_new_workload_is_not_marked_as_stopped_while_a_member_may_still_find_it() {
+    let lacks_workload = |heartbeat: &mut Heartbeat| heartbeat.config_digest = [7; 8];
+    let cannot_poll = |heartbeat: &mut Heartbeat| {
+        heartbeat.busy_workloads.insert(ADDED);
+        heartbeat.refused_workloads.insert(ADDED);
+    };
+    for state_of_b in [lacks_workload, cannot_poll] {
+        let mut bench = with_c_in_maintenance();
+        let old_digest = add_stopped_workload_for(&mut bench, r#"["a", "b", "c"]"#);
+
+        run_with_state_of_b(&mut bench, 70_000, Some(old_digest), state_of_b);
+        run_without_c(&mut bench, 50_000, Some(old_digest));
+        assert!(!bench.last_heartbeat().desired_workloads.stopped.contains(ADDED));
+
+        run_without_c(&mut bench, 11_000, Some(old_digest));
+        assert!(bench.last_heartbeat().desired_workloads.stopped.contains(ADDED));
+        assert!(!has_started_added(&bench));
+    }
+}
+
+#[test]
+fn a_running_guest_is_not_killed_if_it_is_added_with_the_id_of_another_workload() {
+    let mut bench = with_added_workload(r#"libvirt = { domain = "retired" }"#);
+    report_added(&mut bench, WorkloadReport::AutostartReason(Some("libvirt starts it".to_owned())));
+    report_added(&mut bench, WorkloadReport::StateObserved(WorkloadRunState::Stopped));
+    bench.run_with_peers(2_000, &peers());
+
+    add_workload(&mut bench, r#"["a", "b"]"#, PLAIN_GUEST);
+    report_added(&mut bench, WorkloadReport::StateObserved(WorkloadRunState::Running));
+    bench.run_with_peers(2_000, &peers());
+
+    assert!(!bench.workload_actions.contains(&(ADDED, WorkloadAction::Kill)));
+    assert!(bench.last_heartbeat().is_running(ADDED));
 }

@@ -159,7 +159,7 @@ impl Engine {
             echoes: self.peers.all().filter_map(|peer| peer.echo_to_send).collect(),
             grants: self.advertised_votes().collect(),
             cold_start_lock: self.cold_start.lock(),
-            busy_workloads: self.busy_workloads(),
+            busy_workloads: self.advertised_busy_workloads(),
             refused_workloads: self.refused_workloads(),
             known_workloads: self.advertised_known_workloads(),
             awaited_claim_echoes: self.members_awaited_for_claims().into_iter().collect(),

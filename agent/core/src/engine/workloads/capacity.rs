@@ -123,7 +123,9 @@ impl Engine {
     /// Whether `member` runs the workload, is starting or stopping it, or cannot yet rule out that it runs.
     pub(in crate::engine) fn is_busy_with_workload(&self, member: Incarnation, id: WorkloadId) -> bool {
         if member == self.me {
-            self.workloads.local_phases.contains_key(&id) || self.is_outside_control(id)
+            self.workloads.local_phases.contains_key(&id)
+                || self.is_outside_control(id)
+                || self.awaits_non_member(id)
         } else {
             self.heartbeat_of(member).is_some_and(|heartbeat| heartbeat.busy_workloads.contains(id))
         }

@@ -3,8 +3,9 @@
 //!
 //! A member reports a new workload as busy until it has polled it, and claims wait for the members that do
 //! not know the workload yet. But the workload may also run on a host that is outside the cluster, for
-//! example in maintenance. So the first start also waits until the agent of that host knows the workload. If
-//! that takes too long, the workload is marked as stopped, and an alarm asks an operator to check the host.
+//! example in maintenance. So every member that has heard from such a host also reports the workload as busy,
+//! until the agent of that host knows the workload. If that takes too long, the workload is marked as
+//! stopped, and an alarm asks an operator to check the host.
 //!
 //! A host without a running agent cannot be asked in this way. `palisade push` checks such a host over SSH.
 
@@ -26,9 +27,22 @@ const RELOAD_TIMEOUT: Duration = Duration::secs(60);
 /// The workloads that were added to the configuration, and that may still be running unnoticed.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct NewWorkloads {
-    added_at: BTreeMap<WorkloadId, Time>,
+    by_id: BTreeMap<WorkloadId, NewWorkload>,
     /// The hosts that did not know these workloads when the previous agent process last heard from them.
     unaware_before_restart: Vec<(WorkloadId, HostId)>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct NewWorkload {
+    added_at: Time,
+    /// The last time at which a member could still have found the workload running.
+    last_searched_at: Time,
+}
+
+impl NewWorkload {
+    fn added_at(now: Time) -> Self {
+        Self { added_at: now, last_searched_at: now }
+    }
 }
 
 impl NewWorkloads {
@@ -39,18 +53,25 @@ impl NewWorkloads {
         };
         let ids = cluster.workloads.iter().map(|workload| workload.id);
         Self {
-            added_at: ids.filter(|id| !located.contains(id)).map(|id| (id, now)).collect(),
+            by_id: ids
+                .filter(|id| !located.contains(id))
+                .map(|id| (id, NewWorkload::added_at(now)))
+                .collect(),
             unaware_before_restart: saved.unaware_hosts.clone(),
         }
     }
 
     pub(super) fn insert(&mut self, id: WorkloadId, now: Time) {
-        self.added_at.insert(id, now);
+        self.by_id.insert(id, NewWorkload::added_at(now));
         self.unaware_before_restart.retain(|(other, _)| *other != id);
     }
 
     pub(super) fn contains(&self, id: WorkloadId) -> bool {
-        self.added_at.contains_key(&id)
+        self.by_id.contains_key(&id)
+    }
+
+    fn ids(&self) -> impl Iterator<Item = WorkloadId> {
+        self.by_id.keys().copied()
     }
 }
 
@@ -72,12 +93,15 @@ impl Engine {
         self.cluster.workloads.iter().map(|workload| workload.id).filter(is_located).collect()
     }
 
-    /// Stops treating a workload as new once it is clear whether it runs.
+    /// Stops treating a workload as new once it is clear whether it runs, and holds it back while it may run
+    /// outside the cluster.
     pub(in crate::engine) fn run_new_workloads(&mut self) {
-        let ids: Vec<WorkloadId> = self.workloads.new_workloads.added_at.keys().copied().collect();
+        let ids: Vec<WorkloadId> = self.workloads.new_workloads.ids().collect();
         for id in ids {
             if self.cluster.workload(id).is_none() || self.is_new_workload_located(id) {
-                self.workloads.new_workloads.added_at.remove(&id);
+                self.workloads.new_workloads.by_id.remove(&id);
+            } else if let Some(host) = self.non_member_unaware_of(id) {
+                self.wait_for_non_member(id, host);
             }
         }
     }
@@ -97,15 +121,43 @@ impl Engine {
         }
     }
 
-    /// Returns whether a start that all members have cleared must not happen, because the workload is new and
-    /// may be running on a host outside the cluster. Marks the workload as stopped once the wait is over.
-    pub(super) fn hold_back_first_start(&mut self, id: WorkloadId) -> bool {
-        let Some(&added_at) = self.workloads.new_workloads.added_at.get(&id) else { return false };
-        let Some(host) = self.non_member_unaware_of(id) else { return false };
-        if self.now >= added_at.after(RELOAD_TIMEOUT) {
+    /// Returns the new workloads that this host reports as busy on behalf of a host outside the cluster.
+    pub(in crate::engine) fn workloads_awaiting_non_member(&self) -> impl Iterator<Item = WorkloadId> {
+        self.workloads.new_workloads.ids().filter(|id| self.awaits_non_member(*id))
+    }
+
+    pub(super) fn awaits_non_member(&self, id: WorkloadId) -> bool {
+        self.workloads.new_workloads.contains(id) && self.non_member_unaware_of(id).is_some()
+    }
+
+    /// Keeps the workload from starting here, and marks it as stopped once the wait for `host` is over.
+    fn wait_for_non_member(&mut self, id: WorkloadId, host: HostId) {
+        self.withdraw_conflicting_claim(id, host);
+
+        let is_searching = self.may_member_still_find(id);
+        let Some(workload) = self.workloads.new_workloads.by_id.get_mut(&id) else { return };
+        if is_searching {
+            workload.last_searched_at = self.now;
+        } else if self.now >= workload.last_searched_at.after(RELOAD_TIMEOUT) && self.is_quorate(self.now) {
             self.mark_left_behind(id, host);
         }
-        true
+    }
+
+    /// Whether a member has not loaded the workload yet, or cannot poll it. If the workload runs on that
+    /// member, marking it as stopped would shut it down.
+    fn may_member_still_find(&self, id: WorkloadId) -> bool {
+        let Some(workload) = self.cluster.workload(id) else { return false };
+        let may_find = |heartbeat: &Heartbeat| {
+            let cannot_poll =
+                heartbeat.busy_workloads.contains(id) && heartbeat.refused_workloads.contains(id);
+            cannot_poll || self.is_sender_unaware_of(heartbeat, id)
+        };
+        self.is_new_and_unpolled(id)
+            || self
+                .electorate
+                .living_voters()
+                .filter(|member| *member != self.me && workload.hosts.contains(&member.host))
+                .any(|member| self.heartbeat_of(member).is_none_or(may_find))
     }
 
     /// Returns one of the new workload's hosts that does not know the workload, and is not a member.
@@ -124,8 +176,8 @@ impl Engine {
 
     /// Returns each new workload with those of its hosts that do not know it, for the state file.
     pub(in crate::engine) fn unaware_hosts(&self) -> Vec<(WorkloadId, HostId)> {
-        let ids = self.workloads.new_workloads.added_at.keys();
-        ids.filter_map(|id| self.cluster.workload(*id))
+        let ids = self.workloads.new_workloads.ids();
+        ids.filter_map(|id| self.cluster.workload(id))
             .flat_map(|workload| workload.hosts.iter().map(|host| (workload.id, *host)))
             .filter(|(id, host)| self.is_host_unaware_of(*host, *id))
             .collect()
@@ -135,11 +187,11 @@ impl Engine {
     /// was still running when the workload was added.
     fn is_host_unaware_of(&self, host: HostId, id: WorkloadId) -> bool {
         let new_workloads = &self.workloads.new_workloads;
-        let Some(&added_at) = new_workloads.added_at.get(&id) else { return false };
+        let Some(workload) = new_workloads.by_id.get(&id) else { return false };
         let Some(last) = self.last_accepted(host) else {
             return new_workloads.unaware_before_restart.contains(&(id, host));
         };
-        (last.received_at >= added_at || self.current_heartbeat(host).is_some())
+        (last.received_at >= workload.added_at || self.current_heartbeat(host).is_some())
             && self.is_sender_unaware_of(&last.heartbeat, id)
     }
 
