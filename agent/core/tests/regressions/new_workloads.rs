@@ -7,7 +7,7 @@
 
 use palisade_core::action::{WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::persisted::StateFileContent;
-use palisade_proto::message::MemberPresence;
+use palisade_proto::message::{MemberPresence, Placement};
 use palisade_proto::wire::HEARTBEAT_VERSION;
 use palisade_proto::{Heartbeat, Time, WorkloadId};
 
@@ -351,6 +351,7 @@ fn safe_1_a_member_that_saw_a_host_leave_without_knowing_a_new_workload_reports_
 
     run_without_c(&mut bench, 5_000, None);
     assert!(bench.last_heartbeat().busy_workloads.contains(ADDED));
+    assert!(!bench.last_heartbeat().is_running(ADDED), "a member that finds the workload must adopt it");
 
     run_without_c(&mut bench, 60_000, None);
     assert!(bench.last_heartbeat().desired_workloads.stopped.contains(ADDED));
@@ -365,6 +366,8 @@ fn a_new_workload_is_not_marked_as_stopped_while_a_member_may_still_find_it() {
     let cannot_poll = |heartbeat: &mut Heartbeat| {
         heartbeat.busy_workloads.insert(ADDED);
         heartbeat.refused_workloads.insert(ADDED);
+        // A busy host that lists itself as the target is not running the workload.
+        heartbeat.placements.push(Placement { workload: ADDED, target: heartbeat.from }).unwrap();
     };
     for state_of_b in [lacks_workload, cannot_poll] {
         let mut bench = with_c_in_maintenance();

@@ -292,8 +292,12 @@ impl Engine {
                 placements.push(Placement { workload, target: self.me });
             }
         }
-        for (workload, reason) in self.outside_control_workloads() {
-            if reason != OutsideControlReason::RemovedFromConfig && !phases.contains_key(&workload) {
+        let migrated_away = self
+            .outside_control_workloads()
+            .filter(|(_, reason)| *reason != OutsideControlReason::RemovedFromConfig)
+            .map(|(workload, _)| workload);
+        for workload in migrated_away.chain(self.workloads_awaiting_non_member()) {
+            if !phases.contains_key(&workload) {
                 placements.push(Placement { workload, target: self.me });
             }
         }
