@@ -397,3 +397,50 @@ fn a_running_guest_is_not_killed_if_it_is_added_with_the_id_of_another_workload(
     assert!(!bench.workload_actions.contains(&(ADDED, WorkloadAction::Kill)));
     assert!(bench.last_heartbeat().is_running(ADDED));
 }
+
+/// The member that reloaded first may fail before this host reloads, so this host cannot rely on its report.
+#[test]
+fn safe_1_a_workload_counts_as_added_from_the_first_reload_on_any_host() {
+    let has_reloaded = |heartbeat: &mut Heartbeat| {
+        heartbeat.config_digest = [7; 8];
+        heartbeat.known_workloads = [WorkloadId(0), ADDED].into_iter().collect();
+    };
+    let mut bench = Bench::new(3, "", &peers());
+    bench.run_with_peers(2_500, &peers());
+    let old_digest = bench.cluster.digest();
+    run_with_state_of_b(&mut bench, 200, Some(old_digest), has_reloaded);
+    run_with_state_of_b(&mut bench, 5_000, None, has_reloaded);
+
+    add_stopped_workload(&mut bench);
+    run_without_c(&mut bench, 5_000, None);
+
+    assert!(!has_started_added(&bench), "the workload may be running on c");
+}
+
+/// The members would take that report to mean that the workload runs on the host that is leaving.
+#[test]
+fn a_member_that_leaves_does_not_report_a_workload_that_it_only_held_back() {
+    let mut bench = with_c_in_maintenance();
+    let old_digest = add_stopped_workload(&mut bench);
+    run_without_c(&mut bench, 1_000, Some(old_digest));
+
+    bench.engine.handle_leave("test", Time(bench.now));
+    bench.report(WorkloadReport::Stopped);
+    run_without_c(&mut bench, 500, Some(old_digest));
+
+    assert_eq!(bench.last_heartbeat().presence, MemberPresence::Left);
+    assert!(!bench.last_heartbeat().busy_workloads.contains(ADDED));
+}
+
+#[test]
+fn an_alarm_names_the_host_that_a_new_workload_waits_for() {
+    let alarm = "because c has not checked whether it already runs there";
+    let mut bench = with_c_in_maintenance();
+    let old_digest = add_stopped_workload(&mut bench);
+
+    run_without_c(&mut bench, 10_000, Some(old_digest));
+    assert!(!bench.has_alarm(alarm));
+
+    run_without_c(&mut bench, 10_000, Some(old_digest));
+    assert!(bench.has_alarm(alarm));
+}

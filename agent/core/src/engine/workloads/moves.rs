@@ -296,7 +296,7 @@ impl Engine {
             .outside_control_workloads()
             .filter(|(_, reason)| *reason != OutsideControlReason::RemovedFromConfig)
             .map(|(workload, _)| workload);
-        for workload in migrated_away.chain(self.workloads_awaiting_non_member()) {
+        for workload in migrated_away.chain(self.workloads_possibly_outside().iter()) {
             if !phases.contains_key(&workload) {
                 placements.push(Placement { workload, target: self.me });
             }

@@ -7,14 +7,15 @@
 //! until the agent of that host knows the workload. If that takes too long, the workload is marked as
 //! stopped, and an alarm asks an operator to check the host.
 //!
-//! A host without a running agent cannot be asked in this way. `palisade push` checks such a host over SSH.
+//! A workload counts as added from the first reload on any host. A host whose agent stopped before that cannot
+//! be asked in this way. `palisade push` checks such a host over SSH.
 
 use std::collections::BTreeMap;
 
-use palisade_config::Cluster;
+use palisade_config::{Cluster, Workload};
 use palisade_proto::message::MemberPresence;
 use palisade_proto::wire::KNOWN_WORKLOADS_VERSION;
-use palisade_proto::{Duration, Heartbeat, HostId, Time, WorkloadId};
+use palisade_proto::{Duration, Heartbeat, HostId, Time, WorkloadId, WorkloadSet};
 use serde::{Deserialize, Serialize};
 
 use super::WorkloadPhase;
@@ -24,25 +25,25 @@ use crate::persisted::PersistedState;
 /// How long the first start of a workload waits for a host outside the cluster to load the configuration.
 const RELOAD_TIMEOUT: Duration = Duration::secs(60);
 
+/// How long the wait for other hosts may last without an alarm. A push reloads all hosts within this time.
+const ALARM_DELAY: Duration = Duration::secs(15);
+
 /// The workloads that were added to the configuration, and that may still be running unnoticed.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct NewWorkloads {
     by_id: BTreeMap<WorkloadId, NewWorkload>,
+    /// When another host first reported each workload that this host's configuration still lacks.
+    announced_at: BTreeMap<WorkloadId, Time>,
     /// The hosts that did not know these workloads when the previous agent process last heard from them.
     unaware_before_restart: Vec<(WorkloadId, HostId)>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct NewWorkload {
+    /// When this host first learned of the workload, from its own configuration or from another host.
     added_at: Time,
     /// The last time at which a member could still have found the workload running.
     last_searched_at: Time,
-}
-
-impl NewWorkload {
-    fn added_at(now: Time) -> Self {
-        Self { added_at: now, last_searched_at: now }
-    }
 }
 
 impl NewWorkloads {
@@ -52,17 +53,17 @@ impl NewWorkloads {
             return Self::default();
         };
         let ids = cluster.workloads.iter().map(|workload| workload.id);
+        let new = NewWorkload { added_at: now, last_searched_at: now };
         Self {
-            by_id: ids
-                .filter(|id| !located.contains(id))
-                .map(|id| (id, NewWorkload::added_at(now)))
-                .collect(),
+            by_id: ids.filter(|id| !located.contains(id)).map(|id| (id, new)).collect(),
+            announced_at: BTreeMap::new(),
             unaware_before_restart: saved.unaware_hosts.clone(),
         }
     }
 
     pub(super) fn insert(&mut self, id: WorkloadId, now: Time) {
-        self.by_id.insert(id, NewWorkload::added_at(now));
+        let added_at = self.announced_at.remove(&id).unwrap_or(now);
+        self.by_id.insert(id, NewWorkload { added_at, last_searched_at: now });
         self.unaware_before_restart.retain(|(other, _)| *other != id);
     }
 
@@ -96,6 +97,7 @@ impl Engine {
     /// Stops treating a workload as new once it is clear whether it runs, and holds it back while it may run
     /// outside the cluster.
     pub(in crate::engine) fn run_new_workloads(&mut self) {
+        self.track_announced_workloads();
         let ids: Vec<WorkloadId> = self.workloads.new_workloads.ids().collect();
         for id in ids {
             if self.cluster.workload(id).is_none() || self.is_new_workload_located(id) {
@@ -103,6 +105,23 @@ impl Engine {
             } else if let Some(host) = self.non_member_unaware_of(id) {
                 self.wait_for_non_member(id, host);
             }
+        }
+    }
+
+    /// Remembers since when other hosts have had workloads that this host does not know yet. A host that
+    /// leaves after that time may still be running such a workload when this host reloads.
+    fn track_announced_workloads(&mut self) {
+        let announced: WorkloadSet = self
+            .peers
+            .all()
+            .filter_map(|peer| peer.last_accepted.as_ref())
+            .flat_map(|last| last.heartbeat.known_workloads.iter())
+            .filter(|id| self.cluster.workload(*id).is_none())
+            .collect();
+        let announced_at = &mut self.workloads.new_workloads.announced_at;
+        announced_at.retain(|id, _| announced.contains(*id));
+        for id in announced.iter() {
+            announced_at.entry(id).or_insert(self.now);
         }
     }
 
@@ -121,9 +140,15 @@ impl Engine {
         }
     }
 
-    /// Returns the new workloads that this host reports as busy on behalf of a host outside the cluster.
-    pub(in crate::engine) fn workloads_awaiting_non_member(&self) -> impl Iterator<Item = WorkloadId> {
-        self.workloads.new_workloads.ids().filter(|id| self.awaits_non_member(*id))
+    /// Returns the workloads that this host reports as busy because they may run outside the cluster.
+    ///
+    /// A host that has left reports only what may run on itself. The members would otherwise blame the wrong
+    /// host, and mark the workload as stopped although one of them may still find it.
+    pub(in crate::engine) fn workloads_possibly_outside(&self) -> WorkloadSet {
+        if self.membership.presence() == MemberPresence::Left {
+            return self.workloads.not_checked_yet;
+        }
+        self.workloads.new_workloads.ids().filter(|id| self.awaits_non_member(*id)).collect()
     }
 
     pub(super) fn awaits_non_member(&self, id: WorkloadId) -> bool {
@@ -160,6 +185,23 @@ impl Engine {
                 .any(|member| self.heartbeat_of(member).is_none_or(may_find))
     }
 
+    /// Returns the text of the alarm about a new workload that has been waiting for another host to load it.
+    pub(super) fn describe_wait_for_reload(&self, workload: &Workload) -> Option<String> {
+        let id = workload.id;
+        if self.now < self.workloads.new_workloads.by_id.get(&id)?.added_at.after(ALARM_DELAY) {
+            return None;
+        }
+        let mut members = self.electorate.living_voters().map(|member| member.host);
+        let host = members
+            .find(|host| self.is_host_unaware_of(*host, id))
+            .or_else(|| self.non_member_unaware_of(id))?;
+        Some(format!(
+            "the new workload {} is not started yet, because {host} has not checked whether it already runs there. Run `palisade push`, or `palisade reload` on {host}",
+            workload.name,
+            host = self.host_name(host)
+        ))
+    }
+
     /// Returns one of the new workload's hosts that does not know the workload, and is not a member.
     fn non_member_unaware_of(&self, id: WorkloadId) -> Option<HostId> {
         let is_last_heard_as_member = |host: HostId| {
@@ -183,16 +225,19 @@ impl Engine {
             .collect()
     }
 
-    /// Whether the agent of `host` does not know the new workload. The agent counts only if it is running, or
-    /// was still running when the workload was added.
+    /// Whether the agent of `host` does not know the new workload, or has left the cluster and not yet found
+    /// the workload stopped. The agent counts only if it is running, or was still running when the workload
+    /// was added.
     fn is_host_unaware_of(&self, host: HostId, id: WorkloadId) -> bool {
         let new_workloads = &self.workloads.new_workloads;
         let Some(workload) = new_workloads.by_id.get(&id) else { return false };
         let Some(last) = self.last_accepted(host) else {
             return new_workloads.unaware_before_restart.contains(&(id, host));
         };
+        let heartbeat = &last.heartbeat;
+        let is_checking = heartbeat.presence == MemberPresence::Left && heartbeat.busy_workloads.contains(id);
         (last.received_at >= workload.added_at || self.current_heartbeat(host).is_some())
-            && self.is_sender_unaware_of(&last.heartbeat, id)
+            && (is_checking || self.is_sender_unaware_of(heartbeat, id))
     }
 
     /// Whether the sender's configuration lacks the workload, so that it would not notice that the workload

@@ -202,7 +202,7 @@ impl Engine {
                     && !workload.hosts.contains(&self.me.host)
                     && self.workloads.is_running_locally(id);
                 if !runs_on_wrong_host {
-                    return None;
+                    return self.describe_wait_for_reload(workload);
                 }
                 Some(format!(
                     "guest {name} was migrated to {local_host}, which is not one of its `hosts`. Run `palisade workload move {name}`, or add {local_host} to `hosts`"
