@@ -25,7 +25,7 @@ use crate::persisted::PersistedState;
 /// How long the first start of a workload waits for a host outside the cluster to load the configuration.
 const RELOAD_TIMEOUT: Duration = Duration::secs(60);
 
-/// How long the wait for other hosts may last without an alarm. A push reloads all hosts within this time.
+/// How long the wait for other hosts may last without an alarm, so that an ordinary push raises none.
 const ALARM_DELAY: Duration = Duration::secs(15);
 
 /// The workloads that were added to the configuration, and that may still be running unnoticed.
@@ -151,6 +151,7 @@ impl Engine {
         self.workloads.new_workloads.ids().filter(|id| self.awaits_non_member(*id)).collect()
     }
 
+    /// Whether the workload is new, and may be running on a host outside the cluster (SAFE-1).
     pub(super) fn awaits_non_member(&self, id: WorkloadId) -> bool {
         self.workloads.new_workloads.contains(id) && self.non_member_unaware_of(id).is_some()
     }
